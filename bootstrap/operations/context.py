@@ -3,8 +3,9 @@
 1. Lock the cluster, so that no other command changes it concurrently.
 2. Read its state, and check it against the nodes.
 3. Look up in `POLICY_TABLE` whether the command may run. If it may not, nothing has been changed.
-4. Run the command's own steps. After its own checks, it resolves the pending state whose policy is `FINISH`.
-5. Check for data loss, and report how many keys were evicted.
+4. Undo the config overrides that a killed command has left.
+5. Run the command's own steps. After its own checks, it resolves the pending state whose policy is `FINISH`.
+6. Check for data loss, and report how many keys were evicted.
 
 A command records pending state *before* it causes it, and clears it on completion. The recorded state is therefore
 correct no matter when the command is killed.
@@ -12,7 +13,7 @@ correct no matter when the command is killed.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -28,9 +29,11 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_u
 from valkey_bootstrap.operations.security.protection import load_secrets, validate_secrets
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, build_cluster_state, read_state
 from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
+from valkey_bootstrap.operations.state.leftover_overrides import find_leftovers, undo_overrides
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.operations.state.lost_address import admit_without_address
 from valkey_bootstrap.operations.state.policy_table import (
+    READ_ONLY_ROWS,
     SKIP_DATA_LOSS_CHECK,
     Admission,
     Intent,
@@ -81,6 +84,7 @@ class _SharedContext:
     state: ClusterState = field(default_factory=ClusterState)
     admission: Admission = field(default_factory=Admission)
     data_loss_check: DataLossCheck | None = None
+    without_leftovers: set[str] = field(default_factory=set)  # overrides on these servers are this command's own
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)
 
 
@@ -300,6 +304,17 @@ class OperationContext(Generic[D]):
         if intent.row not in SKIP_DATA_LOSS_CHECK:
             self._shared.data_loss_check = await DataLossCheck.begin(cluster, self.state.lost_nodes)
 
+    async def undo_leftover_overrides(self, names: Collection[str]) -> Mapping[str, str]:
+        """Run step 4 on those of these servers that have not had it yet. Return why it has failed, by node."""
+        cluster = self.deployment
+        if not isinstance(cluster, ManagedDeployment):
+            return {}
+        clients = self.clients.only(set(names) - self._shared.without_leftovers - self.state.lost_nodes)
+        leftovers = await find_leftovers(clients, dict.fromkeys(clients.names, cluster.configured))
+        failures = await undo_overrides(cluster, clients, leftovers)
+        self._shared.without_leftovers |= leftovers.keys() - failures.keys()
+        return failures
+
     async def store_state(self, stored: StoredState) -> None:
         """Replace the recorded state of a managed cluster."""
         cluster = self.deployment
@@ -350,7 +365,7 @@ class OperationContext(Generic[D]):
             await self.data_loss_check.check(self.deployment)
 
     async def finish_data_loss_check(self) -> None:
-        """Check for data loss, and report evictions (step 5)."""
+        """Check for data loss, and report evictions (step 6)."""
         if self.data_loss_check is not None:
             try:
                 await self.data_loss_check.check(self.deployment)
@@ -358,7 +373,7 @@ class OperationContext(Generic[D]):
                 self.data_loss_check.warn_of_evictions(self.reporter)
 
     async def warn_of_data_loss(self, failure: BootstrapError) -> None:
-        """Run step 5 after a command has failed. The next run could no longer detect the loss."""
+        """Run step 6 after a command has failed. The next run could no longer detect the loss."""
         try:
             await self.finish_data_loss_check()
         except BootstrapError as error:
@@ -390,6 +405,8 @@ async def begin_operation(
         await ctx.admit(intent)
         try:
             async with ctx.connected():
+                if not dry_run and intent.row not in READ_ONLY_ROWS:
+                    await ctx.undo_leftover_overrides(ctx.running)
                 yield ctx
         except BootstrapError as error:
             await ctx.warn_of_data_loss(error)

@@ -87,6 +87,8 @@ _EMPTY_RDB = b"REDIS0009\xff" + bytes(8)
 _EMPTY_AOF_SEQUENCE = 1000
 """The sequence number of empty AOF files. The server continues from it, so no older file is overwritten."""
 
+_OVERRIDE_HEADING = b"\n# Only until the server has started:\n"
+
 ConfigLine = tuple[str, ...]
 """A line of a configuration file: a setting and its values."""
 
@@ -122,6 +124,16 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
     lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*node.settings, *modules, *secret)]
     # A recorded value or a path may have bytes that are not UTF-8.
     return ("\n".join(lines) + "\n").encode(errors="surrogateescape")
+
+
+def with_override(config: bytes, override: Mapping[str, str]) -> bytes:
+    """Append a start-up override to a configuration file. The last line of a setting wins."""
+    lines = "".join(f"{key} {quote_arg(value)}\n" for key, value in override.items())
+    return config + _OVERRIDE_HEADING + lines.encode() if override else config
+
+
+def without_override(config: bytes) -> bytes:
+    return config.partition(_OVERRIDE_HEADING)[0]
 
 
 def server_settings(
@@ -239,17 +251,19 @@ def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ..
 
 
 def process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
+    return {
+        "bind": bind_setting(spec),
+        "dir": f"${{folder}}/{node.name}",
+        "logfile": f"${{folder}}/{node.name}/server.log",
+    }
+
+
+def bind_setting(spec: ClusterSpec) -> str:
     # By default the server listens on the loopback interface only, because without a password it must not be reachable
     # from the network. Nodes and this package always connect there. Protected mode is off, because it would refuse the
     # connections from other machines that `bind` allows.
     bind = spec.bind or LOOPBACK
-    if bind not in (LOOPBACK, ALL_INTERFACES):
-        bind = f"{LOOPBACK} {bind}"
-    return {
-        "bind": bind,
-        "dir": f"${{folder}}/{node.name}",
-        "logfile": f"${{folder}}/{node.name}/server.log",
-    }
+    return bind if bind in (LOOPBACK, ALL_INTERFACES) else f"{LOOPBACK} {bind}"
 
 
 def binds_beyond_loopback(spec: ClusterSpec) -> bool:

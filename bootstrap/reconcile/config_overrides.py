@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -19,16 +19,22 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, Runtim
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_versions import delays_disk_load, supports_atomic_migration
-from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message, nodes_failed_error
-from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, SettingValues, read_entries, unrestored_settings
-from valkey_bootstrap.reconcile.node_settings import DEFAULTS, NODE_TIMEOUT, PING_INTERVAL, fetch_run_ids, read_settings
+from valkey_bootstrap.reconcile.node_settings import (
+    DEFAULTS,
+    NODE_TIMEOUT,
+    PING_INTERVAL,
+    fast_sync_settings,
+    fetch_run_ids,
+    read_settings,
+)
+from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.ping_interval import (
     FAST_GOSSIP,
     MIGRATION_NODE_TIMEOUT,
     GossipTiming,
-    confirmed_leftovers,
     initial_timing,
     leftover_overrides,
 )
@@ -39,10 +45,6 @@ RESTORE_SECONDS = 10.0
 
 RESTORE_PAUSE_SECONDS = 0.1
 """The interval between attempts to restore the settings of a busy node."""
-
-
-_UNKNOWN_SETTING = "Unknown option"
-"""The error from a server that is older than planned and lacks a setting. It keeps its normal timing."""
 
 
 def formation_settings(timing: GossipTiming) -> Mapping[str, str]:
@@ -89,13 +91,13 @@ class ConfigOverride:
     """A temporary change of server settings.
 
     `originals` alone determines which settings of a node are touched, and all of them are restored at the end. Those
-    not in `temporary` are restored at the start, which undoes what an interrupted command left behind.
+    not in `temporary` are restored at the start, which undoes what an interrupted command left on external servers.
     """
 
     temporary: Mapping[str, str]
-    originals: dict[str, dict[str, str]]  # by node
-    timing: GossipTiming  # the initial timing
-    journal: Journal | None = None  # None if the configuration of the servers is known
+    timing: GossipTiming = FAST_GOSSIP  # the initial timing
+    originals: dict[str, dict[str, str]] = field(default_factory=dict)  # by node; see `apply_override`
+    journal: Journal | None = None  # None for managed servers, whose record has their configuration
 
     def is_overridden(self, name: str, key: str) -> bool:
         # Leaving nodes are polled, too, but have no originals: they keep their settings.
@@ -108,7 +110,7 @@ def _sets_node_timeout(factory: OverrideFactory) -> bool:
 
 
 def managed_override(plan: Plan, factory: OverrideFactory = formation_settings) -> ConfigOverride:
-    """Return the config override for managed servers. The original values come from the plan."""
+    """Return the config override for managed servers."""
     has_ping_interval = plan.server.has(PING_INTERVAL)
     timing = initial_timing(
         len(plan.nodes),
@@ -116,28 +118,13 @@ def managed_override(plan: Plan, factory: OverrideFactory = formation_settings) 
         containers=plan.network is not None,
         tls=plan.spec.tls and _sets_node_timeout(factory),
     )
-    keys = [key for key in DEFAULTS if plan.server.has(key)]
-    # Servers accept `No`, and report `no`.
-    originals = {node.name: {key: node.setting(key, DEFAULTS[key]).lower() for key in keys} for node in plan.nodes}
-    return ConfigOverride(factory(timing), originals, timing)
+    return ConfigOverride(factory(timing), timing)
 
 
 def fast_sync_override(plan: Plan) -> ConfigOverride | None:
-    """Return the override that makes servers without cluster mode sync immediately, or None if they already do.
-
-    By default they sync without delay, but users may pass a configuration file with the servers' own defaults.
-    """
-    configured = normalize_settings(dict(plan.servers[0].settings))
-    values = {key: configured.get(key, default) for key, default in DEFAULTS.items()}
-    temporary = {}
-    if configured.get("repl-diskless-sync") == "yes":
-        temporary["repl-diskless-sync-delay"] = "0"
-    if values["repl-diskless-load"] == "disabled":
-        temporary["repl-diskless-load"] = "swapdb"
-    if not (temporary and plan.replicas):
-        return None
-    originals = {node.name: {key: values[key] for key in temporary} for node in plan.servers}
-    return ConfigOverride(temporary, originals, FAST_GOSSIP)
+    """Return the override with the `fast_sync_settings`, or None if the servers need none."""
+    temporary = fast_sync_settings(dict(plan.servers[0].settings))
+    return ConfigOverride(temporary) if temporary and plan.replicas else None
 
 
 async def external_override(
@@ -153,8 +140,7 @@ async def external_override(
     `command` is the command line to rerun in order to restore the settings if this process is killed.
     """
     run_ids, entries = await read_journals(clients)
-    values = await _read_all_settings(clients, DEFAULTS)
-    _warn_refused([name for name, settings in values.items() if settings is None], reporter)
+    values = await _read_all_settings(clients, DEFAULTS, reporter)
     # Redis 7.0 has no ping interval: its nodes ping after half the node timeout.
     has_ping_interval = all(PING_INTERVAL in settings for settings in values.values() if settings)
     timing = initial_timing(
@@ -163,8 +149,7 @@ async def external_override(
     temporary = factory(timing)
     unrestored = unrestored_settings(entries)
     originals: dict[str, dict[str, str]] = {}
-    for name, settings in values.items():
-        current = settings or {}
+    for name, current in values.items():
         leftovers = leftover_overrides(current, unrestored.get(run_ids.get(name, ""), {}))
         originals[name] = {key: value for key, value in current.items() if key in temporary} | leftovers
     # Replace the entries of killed commands only if every server responded: they may hold a missing server's settings.
@@ -176,8 +161,8 @@ async def external_override(
     except RuntimeUnavailable as error:
         # Without a journal, killing this process would lose the original settings, so change none.
         reporter.emit("note.made", message=f"{error.message}: this will take longer than usual")
-        return ConfigOverride({}, {name: {} for name in clients.names}, timing)
-    return ConfigOverride(temporary, originals, timing, journal)
+        return ConfigOverride({}, timing)
+    return ConfigOverride(temporary, timing, originals, journal)
 
 
 async def read_journals(clients: Clients) -> tuple[dict[str, str], list[JournalEntry]]:
@@ -206,10 +191,10 @@ async def apply_override(
 ) -> AsyncIterator[ConfigOverride]:
     """Override the settings within the block. Restore and verify the originals on exit, even after an error.
 
-    Yields the override as it was applied, which may touch fewer settings.
+    Yields the override with its originals. On managed servers, these are the values that it found.
     """
     if override.journal is None:
-        override = await _narrow_override(override, clients)
+        override = replace(override, originals=await _read_all_settings(clients, override.temporary, reporter))
     try:
         await _set_overrides(override, clients, reporter)
         yield override
@@ -242,7 +227,7 @@ async def extended_timeout(override: ConfigOverride, clients: Clients, views: Vi
         return
     originals = override.originals
     for name, settings in (await _read_all_settings(clients, [NODE_TIMEOUT])).items():
-        originals[name] = {**(settings or {}), **originals[name]}
+        originals[name] = {**settings, **originals[name]}
     if override.journal is not None:
         run_ids = await fetch_run_ids(clients)
         await in_thread(override.journal.add, {run_id: originals[name] for name, run_id in run_ids.items()})
@@ -267,16 +252,17 @@ async def restore_settings(override: ConfigOverride, clients: Clients, reporter:
     """Restore the original settings where they differ, and verify them. Raises `NodeFailed` if some still differ."""
     failures = await run_shielded(partial(_restore, override, clients, reporter, retry=True))
     if failures:
-        raise NodeFailed(
-            f"temporary settings were not restored on {listing(list(failures))}",
-            code="settings-not-restored",
-            hint="run the same command again to restore them",
-            nodes=failures,
-        )
+        raise not_restored_error(failures)
+
+
+def not_restored_error(failures: Mapping[str, str]) -> NodeFailed:
+    message = f"temporary settings were not restored on {listing(list(failures))}"
+    hint = "run the same command again to restore them"
+    return NodeFailed(message, code="settings-not-restored", hint=hint, nodes=failures)
 
 
 async def _ensure_journaled(names: Sequence[str], override: ConfigOverride, clients: Clients) -> Sequence[str]:
-    """Return the nodes whose original settings are safe: known from the plan, or saved in the journal.
+    """Return the nodes whose original settings are safe: known from the record, or saved in the journal.
 
     The journal identifies a server by its `run_id`. A restarted server has a new one, and is added here.
     """
@@ -291,36 +277,14 @@ async def _ensure_journaled(names: Sequence[str], override: ConfigOverride, clie
     return list(run_ids)
 
 
-async def _narrow_override(override: ConfigOverride, clients: Clients) -> ConfigOverride:
-    """Narrow the override of managed servers to the settings that it changes or that a killed command left behind.
-
-    The user may have changed the other settings since the servers were started.
-    """
-    if all(originals.keys() <= override.temporary.keys() for originals in override.originals.values()):
-        return override
-    current, _ = await run_per_node(clients.names, lambda name: read_settings(name, clients, DEFAULTS))
-    originals = {}
-    for name, original in override.originals.items():
-        leftovers = confirmed_leftovers(current.get(name) or {}, original)
-        originals[name] = {
-            key: value for key, value in original.items() if key in override.temporary or key in leftovers
-        }
-    return replace(override, originals=originals)
-
-
 async def _set_overrides(override: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
     commands = {}
     for name in await _ensure_journaled(clients.names, override, clients):
         values = {key: override.temporary.get(key, original) for key, original in override.originals[name].items()}
         if values:
-            commands[name] = _override_commands(values)
-    replies = await clients.run_checked(commands, tolerate=("NOPERM", _UNKNOWN_SETTING), ignore_timeouts=True)
-    refused = [name for name, node_replies in replies.items() if any(map(_is_forbidden, node_replies))]
-    _warn_refused(refused, reporter)
-
-
-def _is_forbidden(reply: Reply) -> bool:
-    return isinstance(reply, ServerError) and _UNKNOWN_SETTING not in reply.text
+            commands[name] = [config_set(values)]
+    replies = await clients.run_checked(commands, tolerate=("NOPERM",), ignore_timeouts=True)
+    _warn_refused([name for name, [reply] in replies.items() if isinstance(reply, ServerError)], reporter)
 
 
 async def _restore(override: ConfigOverride, clients: Clients, reporter: Reporter, *, retry: bool) -> dict[str, str]:
@@ -353,9 +317,9 @@ class _RestoreAttempt(NamedTuple):
 async def _restore_once(override: ConfigOverride, clients: Clients, emit: Callable[..., None]) -> _RestoreAttempt:
     unrestored, read_errors = await _find_unrestored(override, clients)
     write_errors: Mapping[str, BootstrapError] = {}
-    commands = {name: _restore_commands(values) for name, values in unrestored.items()}
+    commands = {name: config_set(values) for name, values in unrestored.items()}
     if commands:
-        _, write_errors = await run_per_node(commands, lambda name: clients.run(name, *commands[name]))
+        _, write_errors = await run_per_node(commands, lambda name: clients.run(name, commands[name]))
         emit("settings.restored", nodes=len(commands))
         unrestored, read_errors = await _find_unrestored(override, clients)
     failures = dict.fromkeys(read_errors, "cannot be queried")
@@ -365,24 +329,12 @@ async def _restore_once(override: ConfigOverride, clients: Clients, emit: Callab
     return _RestoreAttempt(failures, busy=any(error.code in TIMEOUT_CODES for error in errors))
 
 
-def _override_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
-    """Set the ping interval first: `confirmed_leftovers` uses it to recognise the values of a killed command."""
-    keys = sorted(values, key=lambda key: key != PING_INTERVAL)
-    return [("CONFIG", "SET", key, values[key]) for key in keys]
-
-
-def _restore_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
-    """Restore the ping interval last; see `_override_commands`."""
-    keys = sorted(values, key=lambda key: key == PING_INTERVAL)
-    return [("CONFIG", "SET", key, values[key]) for key in keys]
-
-
 async def _find_unrestored(
     override: ConfigOverride, clients: Clients
 ) -> tuple[dict[str, SettingValues], Mapping[str, BootstrapError]]:
     """Return the original settings that are not restored yet, and the errors of unreachable nodes."""
     results, errors = await run_per_node(
-        clients.names, lambda name: read_settings(name, clients, override.originals[name])
+        override.originals, lambda name: read_settings(name, clients, override.originals[name])
     )
     unrestored = {
         name: {
@@ -395,11 +347,15 @@ async def _find_unrestored(
     return {name: values for name, values in unrestored.items() if values}, errors
 
 
-async def _read_all_settings(clients: Clients, keys: Iterable[str]) -> dict[str, dict[str, str] | None]:
-    """Run `read_settings` on each node. A timeout yields no settings; an unreachable node raises `NodeFailed`."""
+async def _read_all_settings(
+    clients: Clients, keys: Iterable[str], reporter: Reporter | None = None
+) -> dict[str, dict[str, str]]:
+    """Run `read_settings` on each node. A timeout or refusal yields no settings; other failures raise `NodeFailed`."""
     results, errors = await run_per_node(clients.names, lambda name: read_settings(name, clients, keys))
     unreachable = {name: error for name, error in errors.items() if error.code not in TIMEOUT_CODES}
     if unreachable:
         reasons = {name: node_error_message(name, error) for name, error in unreachable.items()}
         raise nodes_failed_error(reasons, next(iter(unreachable.values())).code)
-    return {name: results.get(name, {}) for name in clients.names}
+    if reporter is not None:
+        _warn_refused([name for name, settings in results.items() if settings is None], reporter)
+    return {name: results.get(name) or {} for name in clients.names}

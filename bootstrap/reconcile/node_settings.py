@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.views import as_map, parse_info
 
+SettingsByNode = Mapping[str, Mapping[str, str]]
+
 NODE_TIMEOUT = "cluster-node-timeout"
-
-
 PING_INTERVAL = "cluster-ping-interval"
-
 
 DEFAULTS: Mapping[str, str] = {
     # The values of settings that a server's configuration does not mention. A ping interval of 0 means half the node
@@ -26,6 +26,20 @@ DEFAULTS: Mapping[str, str] = {
 
 _ROLE_SETTINGS = frozenset({"replicaof", "slaveof"})
 """The settings that change with a node's role."""
+
+
+def fast_sync_settings(configured: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings that make servers without cluster mode sync immediately, as they do by default.
+
+    Users may pass a configuration file with the servers' own defaults.
+    """
+    settings = normalize_settings(configured)
+    temporary = {}
+    if settings.get("repl-diskless-sync") == "yes":
+        temporary["repl-diskless-sync-delay"] = "0"
+    if settings.get("repl-diskless-load") == "disabled":
+        temporary["repl-diskless-load"] = "swapdb"
+    return temporary
 
 
 async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dict[str, str] | None:

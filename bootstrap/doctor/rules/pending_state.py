@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, Turn
@@ -27,7 +28,8 @@ def with_pending_state(findings: Sequence[Finding], states: Iterable[PendingStat
             return (Finding("", "unfinished", pending.message, needs=(ManualAction(pending.hint),)),)
         if pending.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
             actions = (ManualAction(pending.hint, Turn.LAST),)
-            unfinished.append(Finding("", "unfinished", pending.message, level="warning", needs=actions))
+            finding = Finding("", "unfinished", pending.message, needs=actions)
+            unfinished.append(finding if pending.condition is Condition.LOADING else replace(finding, level="warning"))
         if pending.condition in (Condition.RESHAPING, Condition.UPGRADING):
             finish = CompleteFormation("unless that command is still running, finish it")
             unfinished.append(Finding("", "unfinished", pending.message, level="warning", needs=(finish,)))

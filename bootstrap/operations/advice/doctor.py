@@ -22,7 +22,6 @@ from valkey_bootstrap.operations.observe.announced_host import check_announced_h
 from valkey_bootstrap.operations.observe.status import (
     Status,
     check_route,
-    find_unopened_servers,
     make_status,
     mark_stopped,
     observed_state,
@@ -39,7 +38,6 @@ from valkey_bootstrap.operations.state.fault_kinds import describe_effect
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +102,6 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
         evidence = await collect_evidence(deployment, clients, reporter, quick=quick)
         await check_route(deployment, evidence.views)
         state = await observed_state(deployment, clients, evidence.views)
-        unopened = await find_unopened_servers(deployment, clients.only(responding_servers(evidence.views)))
     credentials = deployment.logins
     authenticated = {name: view for name, view in evidence.views.items() if credentials[name].password}
     open_nodes = await find_open_nodes(deployment, authenticated)
@@ -113,7 +110,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
 
     # 2. Diagnose it.
     findings = _diagnose_with_state(deployment, evidence, state)
-    findings += tuple(map(pending_state.report_unopened_server, unopened))
+    findings += tuple(map(pending_state.report_unopened_server, state.unopened))
     if open_nodes:
         message = open_access_message(deployment, open_nodes)
         hint = require_auth_hint(deployment, open_nodes)

@@ -12,8 +12,7 @@ import anyio
 from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.status import Status, find_unopened_servers, make_status, mark_stopped
-from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, observed_state
 from valkey_bootstrap.operations.state.lost_address import describe_lost_bind_address, restore_address_hint
 from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.reconcile.connections.base import Unreachable
@@ -27,7 +26,6 @@ from valkey_bootstrap.reconcile.rules.failure_causes import (
 )
 from valkey_bootstrap.reconcile.rules.views import Views, describe_aof_rewrite, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
-from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
@@ -170,7 +168,6 @@ async def _poll_health(
         if error.code == "unreachable":
             return _HealthPoll(error.message, cause=error.cause)
         return _HealthPoll(error.message, refusal=error)
-    state = await read_state(deployment)
     checker = deployment.topology
 
     def looks_ready(views: Views) -> bool:
@@ -178,7 +175,7 @@ async def _poll_health(
 
     async with deployment.all_clients() as clients:
         health = await check_health(clients, deployment.monitor_user, probe_if=looks_ready)
-        unopened = await find_unopened_servers(deployment, clients.only(responding_servers(health.views)))
+        state = await observed_state(deployment, clients, health.views)
     views = health.views
     stalls.observe(views)
     if not responding_servers(views):
@@ -200,9 +197,6 @@ async def _poll_health(
         reasons.append(status.unserved)
     else:
         reasons.append(checker.summarize(report, node_count) or describe_aof_rewrite(views))
-    missing = "; ".join(filter(None, reasons))
-    if not missing and state.stored.loading is not None:
-        missing = "its data is not fully loaded"
-    if not missing and unopened:
-        missing = f"the data port of {listing(unopened, 3)} is not opened yet"
+    unfinished = map(str, status.agreement.issues_of("unfinished"))
+    missing = "; ".join(filter(None, reasons)) or next(unfinished, "")
     return _HealthPoll(missing, status, report.by_node(), deployment.command("doctor"))

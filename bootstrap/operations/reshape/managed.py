@@ -246,12 +246,11 @@ def recorded_plan(cluster: ManagedDeployment) -> Plan:
     """Return the partial plan that the record holds. It is enough for running servers, but not to start any."""
     record = cluster.record
     check_members(record.name, record.nodes)
-    settings = tuple(cluster.configured.items())
     return Plan(
         spec=cluster.spec,
         server=record.program,
         runtime=record.runtime,
-        nodes=tuple(replace(node, settings=settings) for node in record.nodes),
+        nodes=record.nodes,
         creations=(),
         arithmetic="",
         placement=(),

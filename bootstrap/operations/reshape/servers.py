@@ -17,7 +17,7 @@ import anyio
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
-from valkey_bootstrap.operations.observe.status import interrupted_formation
+from valkey_bootstrap.operations.observe.status import observed_state
 from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision
 from valkey_bootstrap.operations.reshape.requests import (
     AddNodes,
@@ -135,7 +135,7 @@ class ExternalServers:
 
     async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         """Check for leftover config overrides. Without a record, they are the only trace of a killed command."""
-        return bool(await interrupted_formation(self.inputs.cluster, clients, views))
+        return bool((await observed_state(self.inputs.cluster, clients, views)).resume_command)
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """Check the new servers again: they are already running, and may have received data since."""

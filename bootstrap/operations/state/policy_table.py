@@ -31,12 +31,12 @@ GO, WARN, FINISH, REPEAT, REFUSE = Policy
 POLICY_TABLE: Mapping[str, tuple[Policy, ...]] = {
     #                            reshap- upgrad- setting protec- loading two     nodes   parti-  memory  slot
     #                            ing     ing             ting            passw.  lost    tioned  full    held
-    "create":                   (REFUSE, REFUSE, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
-    "start":                    (REFUSE, REFUSE, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
+    "create":                   (REFUSE, REFUSE, WARN,   WARN,   REPEAT, GO,     FINISH, FINISH, FINISH, FINISH),
+    "start":                    (REFUSE, REFUSE, WARN,   WARN,   REFUSE, GO,     FINISH, FINISH, FINISH, FINISH),
     "start --node":             (REFUSE, REFUSE, GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
     # `serve` is `create`, unless one of the first two conditions holds. Users can finish a change only inside its
-    # container, so it must not refuse.
-    "serve":                    (WARN,   FINISH, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
+    # container, so it must not refuse those.
+    "serve":                    (WARN,   FINISH, WARN,   WARN,   REPEAT, GO,     FINISH, FINISH, FINISH, FINISH),
     "stop":                     (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     # Until the first password is recorded, authentication fails on the servers that already have it.
     "reset":                    (GO,     REFUSE, GO,     REFUSE, GO,     GO,     FINISH, FINISH, FINISH, FINISH),
@@ -59,7 +59,7 @@ POLICY_TABLE: Mapping[str, tuple[Policy, ...]] = {
     "set --keep-users":         (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     GO),
     "upgrade":                  (REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
-    "save":                     (GO,     GO,     GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
+    "save":                     (GO,     GO,     GO,     GO,     REFUSE, GO,     GO,     GO,     GO,     GO),
     "load":                     (GO,     GO,     GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
 
     # `scale` describes the whole topology, so it can replace an interrupted change. So can the removal of a dead node,
@@ -105,10 +105,12 @@ EXEMPT_COMMANDS: Mapping[str, str] = {
 }
 """The commands that the table does not cover, each with the reason."""
 
+READ_ONLY_ROWS = ("set", "save")
+
 SKIP_DATA_LOSS_CHECK: Mapping[str, str] = {
     **dict.fromkeys(("reset", "reset after attach"), "deletes all keys"),
     **dict.fromkeys(("kill", "freeze", "cut", "partition"), "may lose keys, as the real fault would"),
-    **dict.fromkeys(("set", "save"), "changes nothing"),
+    **dict.fromkeys(READ_ONLY_ROWS, "changes nothing"),
     **dict.fromkeys(("set --password-file", "set --generate-password", "set --retire-old"), "changes only the login"),
     "set --sentinel-auth": "changes only the Sentinels",
     "set --keep-users": "changes only users",

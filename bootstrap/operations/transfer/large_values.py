@@ -17,8 +17,12 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 LARGE_BYTES = 1 << 18
 """The size at which a value may block a server for a tenth of a second. A set of small numbers is slowest."""
 
-_LONG_TIMEOUT_SETTINGS = {NODE_TIMEOUT: str(MIGRATION_NODE_TIMEOUT), PING_INTERVAL: str(SLOW_GOSSIP.ping)}
-"""Later commands use the ping interval to recognise settings left behind by a killed command."""
+_LONG_TIMEOUT_SETTINGS = {
+    NODE_TIMEOUT: str(MIGRATION_NODE_TIMEOUT),
+    PING_INTERVAL: str(SLOW_GOSSIP.ping),
+    "repl-diskless-sync-delay": "0",
+}
+"""Later commands use the last two to recognise settings left behind by a killed command."""
 
 
 def has_large_values(data: SourceData) -> bool:

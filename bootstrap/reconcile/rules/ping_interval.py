@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
@@ -72,6 +73,7 @@ _TEMPORARY_VALUES: Mapping[str, frozenset[str]] = {
     "cluster-ping-interval": frozenset({str(FAST_GOSSIP.ping), str(SLOW_GOSSIP.ping)}),
     "repl-diskless-sync-delay": frozenset({"0"}),
     "repl-diskless-load": frozenset({"on-empty-db", "swapdb"}),
+    "bind": frozenset({LOOPBACK}),
 }
 
 
@@ -88,15 +90,15 @@ def leftover_overrides(values: Mapping[str, str], originals: Mapping[str, str]) 
 
 
 def confirmed_leftovers(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
-    """Return `leftover_overrides`, unless the ping interval suggests that a user chose the values.
+    """Return `leftover_overrides`, without those that a user probably chose.
 
-    Every command that overrides settings also sets the ping interval to one of `_TEMPORARY_VALUES`. Redis 7.0 has no
-    such setting.
+    Every override but that of `bind` also sets the ping interval or, on servers that have none, the sync delay.
     """
-    ping = values.get("cluster-ping-interval")
-    if ping is not None and ping not in _TEMPORARY_VALUES["cluster-ping-interval"]:
-        return {}
-    return leftover_overrides(values, originals)
+    leftovers = leftover_overrides(values, originals)
+    marker = next((key for key in ("cluster-ping-interval", "repl-diskless-sync-delay") if key in values), None)
+    if marker is None or values[marker] in _TEMPORARY_VALUES[marker]:
+        return leftovers
+    return {key: value for key, value in leftovers.items() if key == "bind"}
 
 
 def initial_timing(

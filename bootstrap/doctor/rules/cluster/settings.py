@@ -41,6 +41,7 @@ def check_settings(evidence: Evidence) -> Iterator[Finding]:
     timeouts: dict[str, str] = {}
     for name, details in evidence.details.items():
         leftovers = confirmed_leftovers(details.settings, evidence.expected_settings.get(name, {}))
+        leftovers.pop("bind", None)  # an error of its own, with or without details
         if leftovers:
             message = "still has temporary settings from an interrupted command"
             lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in leftovers.items())

@@ -55,7 +55,7 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
             ctx, command, live_change_settings if _is_serving(before) else formation_settings
         )
         if not ctx.is_first_start and _is_complete(ctx.plan, before):
-            # An interrupted command may have left the config override in place.
+            # An interrupted command may have left the config override on external servers.
             await restore_settings(override, ctx.clients, ctx.reporter)
             return FormResult(before, changed=False, is_first_formation=False, allows_test_key=False)
         goal = Goal(ctx.plan.nodes, holders=await _find_slot_holders(ctx, before))

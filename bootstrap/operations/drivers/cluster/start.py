@@ -16,21 +16,19 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import missing_epochs_and_slots
 from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
-from valkey_bootstrap.operations.drivers.cluster.fast_rejoin import (
-    fast_rejoin_lines,
-    select_fast_rejoin,
-    undo_killed_rejoin,
-    undoing_fast_rejoin,
-)
 from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
     await_demotions,
     refuse_former_primaries,
     refuse_successors_without_data,
     warn_of_former_primaries,
 )
-from valkey_bootstrap.operations.drivers.cluster.loopback_bus import loopback_lines, open_data_ports
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
+from valkey_bootstrap.operations.drivers.cluster.startup_overrides import (
+    choose_overrides,
+    raise_if_not_restored,
+    restoring_planned_settings,
+)
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
 from valkey_bootstrap.operations.nodes.file_recovery import (
@@ -42,10 +40,9 @@ from valkey_bootstrap.operations.nodes.file_recovery import (
 )
 from valkey_bootstrap.operations.nodes.launch import await_listening, launch
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
-from valkey_bootstrap.operations.observe.status import find_unopened_servers
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled, keeps_bus_on_loopback
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, NODES_FILE, aof_enabled, with_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import find_frozen_nodes
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
@@ -79,9 +76,7 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     if not ctx.is_first_start:
         await _resume_paused(runtime, plan.name, names)
         await await_listening(ctx, [name for name in record.running if name in names])
-        running = ctx.clients.only(record.running.intersection(names))
-        await open_data_ports(ctx, await find_unopened_servers(ctx.deployment, running))
-        await undo_killed_rejoin(ctx, running)
+        await raise_if_not_restored(ctx, await ctx.undo_leftover_overrides(record.running.intersection(names)))
     if not stopped:
         return 0
     if not ctx.is_first_start:
@@ -91,12 +86,11 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(stopped)) as phase:
         if ctx.is_first_start or disposable:
             await check_binary(plan, stopped, record, runtime, ctx.clients, ctx.reporter)
-            order = _StartOrder(stopped, {})
+            order = _StartOrder(stopped, {}, {})
         else:
             order = await _prepare_rejoin(ctx, stopped)
         start = partial(_launch_servers, ctx, phase, disposable=disposable)
-        async with undoing_fast_rejoin(ctx, order.fast_rejoin):
-            failed = await start_skipping_corrupt(ctx, order.first, partial(start, fast_rejoin=order.fast_rejoin))
+        failed = await start_skipping_corrupt(ctx, order.first, partial(start, returning=order.claims))
         corrupt = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
         if corrupt:
             await require_readable_format(plan, corrupt, record, runtime)
@@ -128,7 +122,7 @@ class _StartOrder(NamedTuple):
 
     first: list[str]
     corrupt: dict[str, str]  # node -> what is wrong with its files
-    fast_rejoin: Collection[str] = ()  # see `fast_rejoin.py`
+    claims: Mapping[str, SlotClaim]  # of the servers that return with their data
     outdated: Collection[str] = ()  # the nodes that must not be promoted, whether they are running or not
 
 
@@ -162,8 +156,7 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
         outdated = await _choose_primaries(ctx, stopped, returning, claims, data)
     corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
     first = [name for name in returning if name not in outdated]
-    fast_rejoin = await select_fast_rejoin(ctx, {name: claim for name, claim in claims.items() if name in first})
-    return _StartOrder(first, corrupt, fast_rejoin, outdated)
+    return _StartOrder(first, corrupt, claims, outdated)
 
 
 async def _choose_primaries(
@@ -308,29 +301,24 @@ async def _launch_servers(
     names: Sequence[str],
     *,
     disposable: bool,
-    fast_rejoin: Collection[str] = (),
+    returning: Mapping[str, SlotClaim] | None = None,
 ) -> None:
     """Start servers in the given order. If their data is `disposable`, primaries start like new ones."""
+    overrides = await choose_overrides(ctx, names, returning or {})
 
     async def spawn(node: PlannedNode) -> None:
-        override = await loopback_lines(ctx, node)
-        if node.name in fast_rejoin:
-            override += fast_rejoin_lines(ctx.plan)
-        files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets(), override))
+        files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets()))
+        files[CONFIG_FILE] = with_override(files[CONFIG_FILE], overrides.get(node.name, {}))
         if disposable:
             files |= initial_files(node)
         initial = initial_files(node) if ctx.is_first_start else {}
         await ctx.deployment.runtime.start(ctx.plan.name, node, files, first=initial)
 
-    async def on_started(node: PlannedNode) -> None:
-        if ctx.is_first_start:
-            await _assign_epoch_and_slots(ctx, node)
-        if keeps_bus_on_loopback(ctx.plan.spec):
-            await open_data_ports(ctx, [node.name])
-
+    on_started = partial(_assign_epoch_and_slots, ctx) if ctx.is_first_start else None
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]
-    await launch(ctx, nodes, spawn=spawn, on_started=on_started, progress=phase.progress)
+    async with restoring_planned_settings(ctx, overrides):
+        await launch(ctx, nodes, spawn=spawn, on_started=on_started, progress=phase.progress)
 
 
 async def _assign_epoch_and_slots(ctx: ManagedContext, node: PlannedNode) -> None:

@@ -7,7 +7,6 @@ from valkey_bootstrap.operations.drivers.base import FormResult
 from valkey_bootstrap.operations.drivers.replication.convergence import await_ready
 from valkey_bootstrap.operations.drivers.replication.sentinels import set_steady_periods
 from valkey_bootstrap.operations.nodes.write_check import check_writes
-from valkey_bootstrap.reconcile.config_overrides import fast_sync_override, restore_settings
 from valkey_bootstrap.reconcile.progress import CONVERGENCE_PHASE, PhaseSequence
 from valkey_bootstrap.reconcile.readiness import check_modules, verify_writes
 from valkey_bootstrap.reconcile.rules.topology import current_layout
@@ -24,10 +23,6 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
     await set_steady_periods(ctx, ctx.deployment.sentinels)
     with PhaseSequence(ctx.reporter) as phases:
         views = await await_ready(ctx, names, lambda missing: phases.show(CONVERGENCE_PHASE).progress(0, missing))
-    override = fast_sync_override(ctx.plan)
-    if override is not None:
-        # A killed command may have left the config override in place.
-        await restore_settings(override, ctx.clients, ctx.reporter)
     is_first = ctx.is_first_start
     return FormResult(views, changed=is_first, is_first_formation=is_first, allows_test_key=is_first)
 

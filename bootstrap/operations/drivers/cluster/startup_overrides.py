@@ -1,0 +1,116 @@
+"""Starts servers with settings that they must have before `CONFIG SET` can reach them, and restores these afterwards.
+
+- `bind` keeps the cluster bus, which has no password, on loopback while `--bind` opens the data ports. A server has one
+  setting for both ports, but `CONFIG SET bind` moves only the data port (`applyBind`, config.c).
+- `rejoin_settings` save a returning replica a second; see `delays_disk_load`. It requests its full sync at once.
+
+If the command is killed, the next one restores them; see `state/leftover_overrides.py`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+
+from valkey_bootstrap.concurrency import run_shielded
+from valkey_bootstrap.errors import BootstrapError, NodeFailed
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.operations.observe.liveness import check_alive
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.state.leftover_overrides import undo_overrides
+from valkey_bootstrap.planning.addressing import LOOPBACK
+from valkey_bootstrap.planning.server_config import keeps_bus_on_loopback
+from valkey_bootstrap.reconcile.config_overrides import (
+    can_speed_up_load,
+    managed_override,
+    not_restored_error,
+    rejoin_settings,
+)
+from valkey_bootstrap.reconcile.node_settings import DEFAULTS, SettingsByNode
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.text import listing
+
+_MAX_KEYS = 10_000
+"""A larger shard syncs as configured: a second matters less there, and `swapdb` holds the data twice."""
+
+_SYNC_SECONDS = 0.5
+"""How long a server keeps its `rejoin_settings`. They only matter until the sync has started."""
+
+
+async def choose_overrides(
+    ctx: ManagedContext, names: Collection[str], returning: Mapping[str, SlotClaim]
+) -> SettingsByNode:
+    """Return the overrides of the servers that need some. `returning` has the claims of those that have data."""
+    overrides: dict[str, dict[str, str]] = defaultdict(dict)
+    if keeps_bus_on_loopback(ctx.plan.spec):
+        claims = await read_claims(ctx.deployment.runtime, ctx.plan.name, names)
+        for name in names:
+            if remote := _remote_peers(claims.get(name)):
+                ctx.reporter.warn(f"the bus port of {name} stays open without a password, for {listing(remote, 3)}")
+            else:
+                overrides[name]["bind"] = LOOPBACK
+    if returning and can_speed_up_load(ctx.plan):
+        nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
+        small = {name: view for name, view in nodes.items() if view.key_count <= _MAX_KEYS and name not in names}
+        for name in returning.keys() & names:
+            if returning[name].slots and is_owned_elsewhere(returning[name], small):
+                overrides[name] |= managed_override(ctx.plan, rejoin_settings).temporary
+    return dict(overrides)
+
+
+def _remote_peers(claim: SlotClaim | None) -> list[str]:
+    peers = [peer for peer in claim.peers.values() if "myself" not in peer.flags] if claim else []
+    return [str(peer.address) for peer in peers if peer.address.host and not peer.address.loopback]
+
+
+@asynccontextmanager
+async def restoring_planned_settings(ctx: ManagedContext, overrides: SettingsByNode) -> AsyncIterator[None]:
+    """Undo the overrides after a block that starts servers with them, even after an error or an interruption."""
+    planned = {
+        node.name: {key: node.setting(key, DEFAULTS.get(key, "")) for key in overrides[node.name]}
+        for node in ctx.plan.nodes
+        if node.name in overrides
+    }
+
+    async def restore() -> Mapping[str, str]:
+        rejoining = [name for name in planned if planned[name].keys() - {"bind"}]
+        await poll_until(ctx.clients.only(rejoining), _describe_unsynced, _SYNC_SECONDS)
+        return await undo_overrides(ctx.deployment, ctx.clients, planned)
+
+    try:
+        yield
+    except BaseException:
+        with suppress(BootstrapError):  # the block's own error says more
+            await run_shielded(restore)
+        raise
+    await raise_if_not_restored(ctx, await run_shielded(restore))
+
+
+def _describe_unsynced(views: Views) -> str:
+    synced = [name for name, view in responding_servers(views).items() if view.link == "up"]
+    return listing([name for name in views if name not in synced])
+
+
+async def raise_if_not_restored(ctx: ManagedContext, failures: Mapping[str, str]) -> None:
+    """Raise `NodeFailed` for a result of `undo_overrides` that is not empty."""
+    if not failures:
+        return
+    if not keeps_bus_on_loopback(ctx.plan.spec):
+        raise not_restored_error(failures)
+    unbound = {name for name, reason in failures.items() if "Failed to bind" in reason}
+    for name in unbound:
+        # At startup, the server would have exited. Its log has the cause.
+        await ctx.deployment.runtime.control(ctx.plan.name, name, "stop")
+    await check_alive(ctx.plan, unbound, ctx.deployment.runtime, is_first_start=ctx.is_first_start)
+    hint = "allow the admin user to run CONFIG; or open both ports: run `create` with --insecure"
+    if not ctx.is_first_start:
+        hint += f", then {ctx.deployment.command('restart')}"
+    raise NodeFailed(
+        f"{listing(list(failures), 3)} rejected `CONFIG SET bind`, which opens the data port without the bus port",
+        code="refused",
+        nodes=failures,
+        hint=hint,
+    )
