@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
@@ -99,7 +99,7 @@ def cluster_commands(plan: Plan, *, has_acl_file: bool = False) -> list[dict[str
     is_managed = bool(plan.creations)
     hiding = plan.nodes if is_managed and not has_acl_file else ()
     overrides = {key: value for key, value in managed_override(plan).temporary.items() if plan.server.has(key)}
-    override_commands = _config_set_commands({node.name: overrides for node in plan.nodes})
+    override_commands = [_config_set_command(node, overrides) for node in plan.nodes]
     commands: list[_NodeCommand] = []
     if is_managed:
         commands += [_start_command(plan, node) for node in plan.nodes]
@@ -115,7 +115,7 @@ def cluster_commands(plan: Plan, *, has_acl_file: bool = False) -> list[dict[str
     node_ids = {node.name: f"<id of {node.name}>" for node in plan.primaries}
     commands += map(_step_command, replicate_commands(plan.nodes, node_ids))
     commands += [_step_command(step) for node in hiding for step in show_state(node, plan.spec.user)]
-    commands += _restore_commands(plan, list(overrides), is_managed=is_managed)
+    commands += [_restore_command(node, overrides, is_managed=is_managed) for node in plan.nodes]
     commands += _readiness_check_commands(plan)
     return [command._asdict() for command in commands]
 
@@ -131,10 +131,10 @@ def _replication_commands(plan: Plan) -> list[dict[str, str]]:
     commands = [_start_command(plan, node) for node in plan.servers]
     override = fast_sync_override(plan)
     if override:
-        commands += _config_set_commands(dict.fromkeys(override.originals, override.temporary))
+        commands += [_config_set_command(node, override.temporary) for node in plan.servers]
     commands += [_NodeCommand(node.name, f"REPLICAOF {address.host} {address.port}") for node in plan.replicas]
     if override:
-        commands += _config_set_commands(override.originals)
+        commands += [_restore_command(node, override.temporary, is_managed=True) for node in plan.servers]
     commands += [_start_command(plan, node) for node in plan.sentinels]
     for periods in (STARTUP_PERIODS, STEADY_PERIODS):
         commands += [_NodeCommand(node.name, " ".join(periods)) for node in plan.sentinels]
@@ -142,12 +142,8 @@ def _replication_commands(plan: Plan) -> list[dict[str, str]]:
     return [command._asdict() for command in commands]
 
 
-def _config_set_commands(by_node: Mapping[str, Mapping[str, str]]) -> list[_NodeCommand]:
-    return [
-        _NodeCommand(name, f"CONFIG SET {key} {value}")
-        for name, settings in by_node.items()
-        for key, value in settings.items()
-    ]
+def _config_set_command(node: PlannedNode, settings: Mapping[str, str]) -> _NodeCommand:
+    return _NodeCommand(node.name, " ".join(["CONFIG SET", *map(" ".join, settings.items())]))
 
 
 def _start_command(plan: Plan, node: PlannedNode) -> _NodeCommand:
@@ -180,10 +176,8 @@ def _readiness_check_commands(plan: Plan) -> Iterator[_NodeCommand]:
                 yield _NodeCommand(source, " ".join(command))
 
 
-def _restore_commands(plan: Plan, keys: Sequence[str], *, is_managed: bool) -> Iterator[_NodeCommand]:
+def _restore_command(node: PlannedNode, keys: Iterable[str], *, is_managed: bool) -> _NodeCommand:
     from valkey_bootstrap.reconcile.node_settings import DEFAULTS
 
-    for node in plan.nodes:
-        for key in keys:
-            original = node.setting(key, DEFAULTS[key]) if is_managed else "<previous value>"
-            yield _NodeCommand(node.name, f"CONFIG SET {key} {original}")
+    originals = {key: node.setting(key, DEFAULTS[key]) if is_managed else "<previous value>" for key in keys}
+    return _config_set_command(node, originals)

@@ -203,7 +203,7 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
         yield Prose(format_stopped(status))
         yield from status.faults
         for issue in status.agreement.issues:
-            if issue.port_taken or issue.kind == "network":
+            if issue.failure.port_taken or issue.kind == "network":
                 yield Prose(f"{style.bullet} {issue}")
         return
     if status.healthy:
@@ -322,7 +322,7 @@ def _issue_lines(status: Status, style: Style) -> Iterable[str]:
     by_message: dict[str, list[str]] = {}
     for issue in status.agreement.issues:
         # The table and the first line name the stopped nodes.
-        if issue.node in status.stopped and not issue.port_taken:
+        if issue.node in status.stopped and not issue.failure.port_taken:
             continue
         nodes = by_message.setdefault(issue.text, [])
         if issue.node:

@@ -311,7 +311,7 @@ class OperationContext(Generic[D]):
             return {}
         clients = self.clients.only(set(names) - self._shared.without_leftovers - self.state.lost_nodes)
         leftovers = await find_leftovers(clients, dict.fromkeys(clients.names, cluster.configured))
-        failures = await undo_overrides(cluster, clients, leftovers)
+        failures = await undo_overrides(cluster, clients, leftovers, self.reporter)
         self._shared.without_leftovers |= leftovers.keys() - failures.keys()
         return failures
 

@@ -87,7 +87,8 @@ _EMPTY_RDB = b"REDIS0009\xff" + bytes(8)
 _EMPTY_AOF_SEQUENCE = 1000
 """The sequence number of empty AOF files. The server continues from it, so no older file is overwritten."""
 
-_OVERRIDE_HEADING = b"\n# Only until the server has started:\n"
+OVERRIDE_HEADING = b"# Only until the server has started:\n"
+"""Precedes a start-up override at the end of a configuration file. The last line of a setting wins."""
 
 ConfigLine = tuple[str, ...]
 """A line of a configuration file: a setting and its values."""
@@ -124,16 +125,6 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
     lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*node.settings, *modules, *secret)]
     # A recorded value or a path may have bytes that are not UTF-8.
     return ("\n".join(lines) + "\n").encode(errors="surrogateescape")
-
-
-def with_override(config: bytes, override: Mapping[str, str]) -> bytes:
-    """Append a start-up override to a configuration file. The last line of a setting wins."""
-    lines = "".join(f"{key} {quote_arg(value)}\n" for key, value in override.items())
-    return config + _OVERRIDE_HEADING + lines.encode() if override else config
-
-
-def without_override(config: bytes) -> bytes:
-    return config.partition(_OVERRIDE_HEADING)[0]
 
 
 def server_settings(

@@ -1,4 +1,4 @@
-"""Overrides server settings to speed up cluster formation, and restores and verifies them afterwards.
+"""Overrides server settings to speed up cluster formation, and restores them afterwards.
 
 With default settings a server announces its slots to one random node per second, and a replica starts to sync after
 five seconds. Lowering the values for a second or two removes these delays (`clusterCron`, `replicationCron`).
@@ -10,22 +10,22 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple
 
 import anyio
 
 from valkey_bootstrap.concurrency import in_thread, run_per_node, run_shielded
-from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
+from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_versions import delays_disk_load, supports_atomic_migration
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message, nodes_failed_error
 from valkey_bootstrap.reconcile.connections.base import ServerError
-from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, SettingValues, read_entries, unrestored_settings
+from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.node_settings import (
     DEFAULTS,
     NODE_TIMEOUT,
     PING_INTERVAL,
+    SettingsByNode,
     fast_sync_settings,
     fetch_run_ids,
     read_settings,
@@ -189,7 +189,7 @@ def _warn_refused(names: Sequence[str], reporter: Reporter) -> None:
 async def apply_override(
     override: ConfigOverride, clients: Clients, reporter: Reporter
 ) -> AsyncIterator[ConfigOverride]:
-    """Override the settings within the block. Restore and verify the originals on exit, even after an error.
+    """Override the settings within the block. Restore the originals on exit, even after an error.
 
     Yields the override with its originals. On managed servers, these are the values that it found.
     """
@@ -200,7 +200,7 @@ async def apply_override(
         yield override
     except BaseException:
         # Try only once: an unresponsive node has already had enough time, and will most likely be removed.
-        failures = await run_shielded(partial(_restore, override, clients, reporter, retry=False))
+        failures = await run_shielded(partial(_end_override, override, clients, reporter, retry=False))
         for node, reason in failures.items():
             reporter.emit_safely("warning.raised", message=f"{node} still has temporary settings: {reason}")
         raise
@@ -249,8 +249,8 @@ async def adjust_setting(
 
 
 async def restore_settings(override: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
-    """Restore the original settings where they differ, and verify them. Raises `NodeFailed` if some still differ."""
-    failures = await run_shielded(partial(_restore, override, clients, reporter, retry=True))
+    """Restore the original settings where they differ. Raises `NodeFailed` if that fails."""
+    failures = await run_shielded(partial(_end_override, override, clients, reporter, retry=True))
     if failures:
         raise not_restored_error(failures)
 
@@ -287,64 +287,43 @@ async def _set_overrides(override: ConfigOverride, clients: Clients, reporter: R
     _warn_refused([name for name, [reply] in replies.items() if isinstance(reply, ServerError)], reporter)
 
 
-async def _restore(override: ConfigOverride, clients: Clients, reporter: Reporter, *, retry: bool) -> dict[str, str]:
-    """Restore the settings, and return the remaining failures by node. With `retry`, busy nodes are retried."""
-    # After an error, an observer that raises must not abort the restore, so its exceptions are ignored.
-    emit = reporter.emit if retry else reporter.emit_safely
-    failures = dict.fromkeys(clients.names, f"no response within {RESTORE_SECONDS:g} s")
-    with anyio.move_on_after(RESTORE_SECONDS):
-        while True:
-            failures, busy = await _restore_once(override, clients, emit)
-            # Servers that have just formed a large cluster may respond slowly.
-            if not (busy and retry):
-                break
-            await anyio.sleep(RESTORE_PAUSE_SECONDS)
+async def _end_override(
+    override: ConfigOverride, clients: Clients, reporter: Reporter, *, retry: bool
+) -> dict[str, str]:
+    failures = await restore_originals(override.originals, clients, reporter, retry=retry)
     if override.journal is not None:
-        if failures:
-            await in_thread(override.journal.release)
-        else:
-            await in_thread(override.journal.delete)
+        await in_thread(override.journal.release if failures else override.journal.delete)
     return failures
 
 
-class _RestoreAttempt(NamedTuple):
-    """The result of one attempt to restore the settings."""
+async def restore_originals(
+    originals: SettingsByNode, clients: Clients, reporter: Reporter, *, retry: bool = False
+) -> dict[str, str]:
+    """Restore the settings that differ. Return why that has failed, by node. With `retry`, busy nodes are retried."""
+    failures = {name: f"no response within {RESTORE_SECONDS:g} s" for name in originals if originals[name]}
+    changed = set()
 
-    failures: dict[str, str]  # what is still wrong, by node
-    busy: bool  # whether a node was too busy to respond
+    async def try_restore(name: str) -> None:
+        current = await read_settings(name, clients, originals[name]) or {}
+        differing = {key: value for key, value in originals[name].items() if current.get(key) != value}
+        if differing:
+            changed.add(name)
+            await clients.run_checked({name: [config_set(differing)]})
+        del failures[name]
 
-
-async def _restore_once(override: ConfigOverride, clients: Clients, emit: Callable[..., None]) -> _RestoreAttempt:
-    unrestored, read_errors = await _find_unrestored(override, clients)
-    write_errors: Mapping[str, BootstrapError] = {}
-    commands = {name: config_set(values) for name, values in unrestored.items()}
-    if commands:
-        _, write_errors = await run_per_node(commands, lambda name: clients.run(name, commands[name]))
-        emit("settings.restored", nodes=len(commands))
-        unrestored, read_errors = await _find_unrestored(override, clients)
-    failures = dict.fromkeys(read_errors, "cannot be queried")
-    for name, values in unrestored.items():
-        failures[name] = ", ".join(f"{key} is not {value}" for key, value in values.items())
-    errors = [*read_errors.values(), *(error for name, error in write_errors.items() if name in unrestored)]
-    return _RestoreAttempt(failures, busy=any(error.code in TIMEOUT_CODES for error in errors))
-
-
-async def _find_unrestored(
-    override: ConfigOverride, clients: Clients
-) -> tuple[dict[str, SettingValues], Mapping[str, BootstrapError]]:
-    """Return the original settings that are not restored yet, and the errors of unreachable nodes."""
-    results, errors = await run_per_node(
-        override.originals, lambda name: read_settings(name, clients, override.originals[name])
-    )
-    unrestored = {
-        name: {
-            key: value
-            for key, value in override.originals[name].items()
-            if current and current.get(key, value) != value
-        }
-        for name, current in results.items()
-    }
-    return {name: values for name, values in unrestored.items() if values}, errors
+    with anyio.move_on_after(RESTORE_SECONDS):
+        while True:
+            _, errors = await run_per_node(list(failures), try_restore)
+            failures |= {name: node_error_message(name, error) for name, error in errors.items()}
+            # Servers that have just formed a large cluster may respond slowly.
+            if not (retry and any(error.code in TIMEOUT_CODES for error in errors.values())):
+                break
+            await anyio.sleep(RESTORE_PAUSE_SECONDS)
+    if changed:
+        # After an error, an observer that raises must not abort the cleanup.
+        emit = reporter.emit if retry else reporter.emit_safely
+        emit("settings.restored", nodes=len(changed))
+    return failures
 
 
 async def _read_all_settings(

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.fallback import SkippedEngine, can_be_skipped, describe_skipped_engine
+from valkey_bootstrap.runtimes.state_root import find_marked
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -99,10 +101,12 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         if await processes.inventory(spec.name):
             reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
             return RuntimeChoice(processes, reason)
-    option = process_only_field(spec)
-    if option and not (await list_clusters(state_root=spec.state_root, name=spec.name, optional_engine=True)).clusters:
-        processes = runtime_for(spec, "process", owner=owner, probe=probe)
-        return RuntimeChoice(processes, f"servers run as local processes because `{option}` is set")
+    is_marked = bool(await in_thread(find_marked, spec.state_root, spec.name))
+    if option := process_only_field(spec):
+        inventory = await list_clusters(state_root=spec.state_root, name=spec.name, optional_engine=not is_marked)
+        if not (inventory.clusters or (is_marked and inventory.errors)):
+            processes = runtime_for(spec, "process", owner=owner, probe=probe)
+            return RuntimeChoice(processes, f"servers run as local processes because `{option}` is set")
     needs_containers = container_only_field(spec) or not platforms.has_local_processes()
     try:
         from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
@@ -110,10 +114,17 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         engine = await DeferredEngine(spec, owner, probe=probe).load()
         return RuntimeChoice(engine, f"servers run in containers: found {await engine.describe()}")
     except RuntimeUnavailable as error:
+        if is_marked:
+            raise _in_containers_error([spec.name], error) from error
         if needs_containers or not await in_thread(can_be_skipped, error):
             raise
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
         return await in_thread(_explain_fallback, processes, error, is_temporary=owner is not None)
+
+
+def _in_containers_error(names: Sequence[str], error: RuntimeUnavailable) -> RuntimeUnavailable:
+    message = f"cannot reach the containers of {listing(names, 3)}: {error.message}"
+    return RuntimeUnavailable(message, code=error.code, hint=error.cli_hint)
 
 
 def _explain_fallback(processes: Runtime, error: RuntimeUnavailable, *, is_temporary: bool) -> RuntimeChoice:
@@ -184,7 +195,9 @@ async def list_clusters(
         except RuntimeUnavailable as error:
             if kind != "auto":
                 raise
-            if await in_thread(can_be_skipped, error):
+            if marked := await in_thread(find_marked, state_root, name or "*"):
+                errors.append(_in_containers_error(marked, error))
+            elif await in_thread(can_be_skipped, error):
                 skipped_engine = await in_thread(describe_skipped_engine, error)
             else:
                 errors.append(error)

@@ -33,10 +33,11 @@ class ProbeResult:
     answer: str = ""
 
 
-ServerState = Literal["running", "paused", "stopped", "missing"]
+NodeState = Literal["running", "paused", "detached", "stopped", "missing", "unknown"]
+"""What a runtime reports about a node. A ``detached`` container runs without a network."""
 
-NodeState = Literal["running", "paused", "detached", "stopped", "unknown"]
-"""What holds a node's port; see `Runtime.node_states`. A ``detached`` container runs without a network."""
+DOWN: frozenset[NodeState] = frozenset({"paused", "detached", "stopped"})
+"""The states in which a node cannot respond, whatever the timeout."""
 
 WITHOUT_PORT: frozenset[NodeState] = frozenset({"detached", "stopped"})
 """The states in which a node is known not to hold its port."""
@@ -57,7 +58,7 @@ class Server:
         pid: the PID of a running local process, otherwise 0.
     """
 
-    state: ServerState
+    state: NodeState
     detail: str = ""
     container: str = ""
     addresses: tuple[str, ...] = ()

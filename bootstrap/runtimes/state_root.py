@@ -6,11 +6,13 @@ import errno
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
+
+_IN_CONTAINERS = ".in-containers"
 
 ROOT_HINT = "choose another directory with --state-root"
 
@@ -44,6 +46,27 @@ def create_state_root(root: Path) -> bool:
     except OSError as error:
         raise state_error(root, error) from error
     return True
+
+
+def mark_in_containers(root: Path, cluster: str) -> None:
+    """Leave an empty file that tells of a cluster while the engine, which has its record, is down."""
+    with suppress(RuntimeUnavailable, OSError):  # containers work without a state directory
+        create_state_root(root)
+        (root / f".{cluster}{_IN_CONTAINERS}").touch()
+
+
+def unmark_in_containers(root: Path, cluster: str) -> None:
+    """Remove that file, and also the state directory if it becomes empty."""
+    with suppress(OSError):
+        (root / f".{cluster}{_IN_CONTAINERS}").unlink()
+        root.rmdir()
+
+
+def find_marked(root: str | os.PathLike[str] | None, pattern: str) -> list[str]:
+    """Return the names of the clusters that have that file, and match a glob."""
+    with suppress(OSError):
+        return sorted(path.stem[1:] for path in resolve_state_root(root).glob(f".{pattern}{_IN_CONTAINERS}"))
+    return []
 
 
 def check_state_root(root: Path) -> None:

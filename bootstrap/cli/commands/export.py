@@ -159,16 +159,14 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
 
 async def _find_with_primary(ctx: ClusterCliContext) -> tuple[Deployment, str]:
     from valkey_bootstrap.operations.connect.seed import find_seed_node
-    from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
+    from valkey_bootstrap.operations.nodes.port_conflicts import require_own_addresses
     from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 
     deployment = await ctx.find_deployment()
     stale_host = await check_announced_host(deployment)
     if stale_host:
         show_warning(ctx.output, str(stale_host))
-    port_conflicts = await find_taken_host_ports(deployment)
-    if port_conflicts:
-        show_warning(ctx.output, taken_ports_error(port_conflicts, "a client").message)
+    await require_own_addresses(deployment)
     if deployment.discovery.mode != "standalone":
         return deployment, ""  # clients discover the primary themselves
     return deployment, (await find_seed_node(deployment)).name

@@ -96,11 +96,12 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     if watch:
         _watch_status(ctx)
         return
-    if ctx.output.format in ("env", "url"):
-        cluster_status = ctx.run_on_deployment(partial(_print_for_clients, ctx.output.format))
-    else:
+    if is_table or is_json:
         # `Cluster.status` would read the record a second time.
         cluster_status = ctx.run_on_deployment(read_status)
+    else:
+        cluster_status = ctx.run_on_deployment(partial(_print_for_clients, ctx.output.format))
+    if ctx.output.format not in ("env", "url"):
         ctx.show_status(cluster_status)
     if exit_code and not cluster_status.healthy:
         raise Exit(EXIT_NOT_HEALTHY)
@@ -108,12 +109,15 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
 
 async def _print_for_clients(output_format: str, deployment: Deployment) -> Status:
     from valkey_bootstrap.operations.connect.seed import find_seed_node
+    from valkey_bootstrap.operations.nodes.port_conflicts import require_own_addresses
     from valkey_bootstrap.operations.observe.status import read_status
 
-    seed = await find_seed_node(deployment)
+    await require_own_addresses(deployment)
     if output_format == "url":
+        seed = await find_seed_node(deployment)
         print_lines([format_public_url(seed.addresses.host, deployment.credentials)])
-    else:
+    elif output_format == "env":
+        seed = await find_seed_node(deployment)
         print_lines(format_env_vars(deployment_env_vars(deployment, seed.name)))
     return await read_status(deployment)
 

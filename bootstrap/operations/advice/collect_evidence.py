@@ -21,7 +21,6 @@ from valkey_bootstrap.operations.advice.lost_files import with_lost_files
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, read_shard
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary
 from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, with_runtime_facts
-from valkey_bootstrap.operations.observe.status import mark_stopped
 from valkey_bootstrap.operations.plan_inputs import plan_existing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
@@ -59,8 +58,6 @@ async def _with_replication_evidence(
     deployment: Deployment, clients: Clients, evidence: ReplicationEvidence, reporter: Reporter, *, quick: bool
 ) -> ReplicationEvidence:
     evidence = replace(evidence, requires_auth=await _probe_auth_required(deployment, evidence.views))
-    if quick:
-        evidence = replace(evidence, views=await mark_stopped(deployment, evidence.views))
     if isinstance(deployment, ManagedDeployment) and _is_primary_unclear(evidence):
         recorded_primary = (await load_primaries(deployment)).current.primary
         shard = await read_shard(deployment, recorded_primary, evidence.views, deployment.running_servers)

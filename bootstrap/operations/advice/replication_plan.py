@@ -83,7 +83,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         server = self._evidence.servers.get(name)
         if server is not None:
             return server.state in ("running", "paused")
-        return not (isinstance(view, PollFailure) and view.stopped)
+        return not (isinstance(view, PollFailure) and view.state == "stopped")
 
     def _check_promotion(self, action: Promote) -> None:
         """Raise `RepairBlocked` if an external server would refuse its promotion, or Sentinels would undo it."""

@@ -20,7 +20,8 @@ from valkey_bootstrap.reconcile.connections.base import (
 )
 from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_NAME_HINT
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.failure_causes import KNOWN_DOWN, client_certificate_hint
+from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
+from valkey_bootstrap.runtimes.server_state import DOWN
 
 
 class ConnectionId(NamedTuple):
@@ -122,7 +123,7 @@ class Connections:
         except NotAMember:
             raise  # it already has the address and a hint
         except Unreachable as error:
-            if error.cause in KNOWN_DOWN:
+            if error.state in DOWN:
                 raise error.with_node(self.name_of(address)) from error  # its hint brings the node back
             error.cli_hint = f"see which nodes respond: {self.deployment.command('status')}"
             if error.code == "no-answer":

@@ -62,6 +62,13 @@ async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) ->
         return {}  # Commands that need the engine report it.
 
 
+async def require_own_addresses(deployment: Deployment) -> None:
+    """Raise `PortTaken` if a client that gets the addresses of the nodes would reach another server."""
+    taken = await find_taken_host_ports(deployment)
+    if taken:
+        raise taken_ports_error(taken, "a client")
+
+
 async def _find_mismatched_ports(deployment: Deployment) -> dict[int, str]:
     if not deployment.mismatched:
         return {}

@@ -25,7 +25,6 @@ def initial_evidence(deployment: Deployment) -> Evidence:
         cluster=deployment.name if deployment.runtime else "",
         credentials=deployment.access.credentials,
         monitor_user=deployment.monitor_user,
-        stopped_nodes=frozenset(deployment.names) - deployment.running_nodes,
         network_removed=deployment.network_removed,
         lost_address=deployment.lost_address,
         needs_lost_address=deployment.needs_lost_address,

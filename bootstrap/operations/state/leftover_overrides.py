@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.security.protection import with_stored_credentials
-from valkey_bootstrap.planning.server_config import CONFIG_FILE, without_override
-from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
-from valkey_bootstrap.reconcile.connections.base import ServerError
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, OVERRIDE_HEADING
+from valkey_bootstrap.reconcile.config_overrides import restore_originals
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.node_settings import SettingsByNode, read_settings
-from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
 
 
@@ -20,21 +20,20 @@ async def find_leftovers(clients: Clients, originals: SettingsByNode) -> Setting
     return {name: confirmed_leftovers(values or {}, originals[name]) for name, values in current.items()}
 
 
-async def undo_overrides(cluster: ManagedDeployment, clients: Clients, originals: SettingsByNode) -> dict[str, str]:
+async def undo_overrides(
+    cluster: ManagedDeployment, clients: Clients, originals: SettingsByNode, reporter: Reporter
+) -> dict[str, str]:
     """Give servers these settings back. Return why that has failed, by node."""
 
-    async def restore(name: str) -> object:
-        # The file comes first, since only the live settings show that something is left to do.
-        config = await cluster.runtime.read(cluster.name, name, CONFIG_FILE)
-        if config != without_override(config):
-            await cluster.runtime.put(cluster.name, name, {CONFIG_FILE: without_override(config)})
-        [reply] = await clients.run(name, config_set(originals[name]))
-        if isinstance(reply, ServerError):
-            # The caller may be a user who cannot change settings.
-            async with (await with_stored_credentials(cluster)).clients() as admin:
-                [reply] = await admin.run(name, config_set(originals[name]))
-        return reply
+    async def restore_file(name: str) -> None:
+        config, heading, _ = (await cluster.runtime.read(cluster.name, name, CONFIG_FILE)).partition(OVERRIDE_HEADING)
+        if heading:
+            await cluster.runtime.put(cluster.name, name, {CONFIG_FILE: config})
 
-    replies, errors = await run_per_node([name for name in originals if originals[name]], restore)
-    refusals = {name: reply.text for name, reply in replies.items() if isinstance(reply, ServerError)}
-    return refusals | {name: node_error_message(name, error) for name, error in errors.items()}
+    # The files come first, since only the live settings show that something is left to do.
+    await run_per_node([name for name in originals if originals[name]], restore_file)
+    if not await restore_originals(originals, clients, reporter):
+        return {}
+    # The caller may be a user who cannot change settings.
+    async with (await with_stored_credentials(cluster)).clients() as admin:
+        return await restore_originals(originals, admin, reporter, retry=True)

@@ -26,6 +26,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     version_of,
 )
 from valkey_bootstrap.redaction import escape_control_chars
+from valkey_bootstrap.runtimes.server_state import NodeState
 
 RawCommand = Sequence[str | bytes]
 """A command whose arguments may be bytes, since keys can be binary."""
@@ -61,7 +62,7 @@ class Unreachable(NodeFailed):
     """A node could not be queried: the connection failed or was lost, authentication failed, or a reply timed out.
 
     Clients format the message as "ADDRESS REASON". The code is a `PollFailureCode`, except that ``login-failed``
-    replaces ``login``. `cause` distinguishes failures with the same code.
+    replaces ``login``. `cause` distinguishes failures with the same code. `state` is as in `PollFailure`.
     """
 
     default_code = "unreachable"
@@ -74,15 +75,17 @@ class Unreachable(NodeFailed):
         hint: str = "",
         nodes: Mapping[str, str] | None = None,
         cause: FailureCause = "other",
+        state: NodeState = "unknown",
     ) -> None:
         super().__init__(message, code=code, hint=hint, nodes=nodes)
         self.cause: FailureCause = cause
+        self.state: NodeState = state
 
     def with_node(self, name: str) -> Unreachable:
         """Return a copy of this error that includes the node's name as well as its address."""
         message = self.message if self.message.startswith(name) else f"{name} at {self.message}"
         nodes = {name: self.message.removeprefix(f"{name} ")}
-        return type(self)(message, code=self.code, hint=self.cli_hint, nodes=nodes, cause=self.cause)
+        return type(self)(message, code=self.code, hint=self.cli_hint, nodes=nodes, cause=self.cause, state=self.state)
 
 
 class ForeignServer(Unreachable):
@@ -174,13 +177,13 @@ def failure_from_error(error: Unreachable) -> PollFailure:
     """Return the view of a node that could not be queried."""
     _address, _, reason = error.message.partition(" ")
     if isinstance(error, ForeignServer):
-        return PollFailure(f"stopped, and {error.message}", stopped=True, port_taken=True)
-    if error.cause == "stopped":
+        return PollFailure(f"stopped, and {error.message}", state="stopped", port_taken=True)
+    if error.state == "stopped":
         return STOPPED
     if error.code == "login-failed":
         return PollFailure(reason, "login")
     code: PollFailureCode = next((known for known in get_args(PollFailureCode) if known == error.code), "unreachable")
-    return PollFailure(reason, code, mismatch=isinstance(error, NotAMember), cause=error.cause)
+    return PollFailure(reason, code, mismatch=isinstance(error, NotAMember), cause=error.cause, state=error.state)
 
 
 Connect = Callable[[Address], Awaitable[NodeClient]]

@@ -56,7 +56,7 @@ class ReplicationHealthChecker:
 
     async def poll(self, name: str, client: NodeClient) -> View:
         view = await self._poll_once(name, client)
-        if isinstance(view, PollFailure) and view.code == "unreachable" and not view.stopped:
+        if isinstance(view, PollFailure) and view.code == "unreachable" and view.state != "stopped":
             # A server's connections are closed on every role change. Reconnect to see whether it is really down.
             return await self._poll_once(name, client)
         return view

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
@@ -42,6 +42,7 @@ class Rejection:
     kind: RejectionKind
     text: str
     cause: FailureCause = "other"  # of a failed poll
+    peers: tuple[str, ...] = field(default=(), compare=False)  # the addresses of the foreign nodes that it knows
 
 
 def check_can_form(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -> tuple[Rejection, ...]:
@@ -277,4 +278,9 @@ def _keys_rejection(name: str, view: NodeView) -> Rejection:
 
 def _peers_rejection(name: str, peers: Sequence[Peer]) -> Rejection:
     shown = [f"{peer.id[:8]} at {peer.address}" for peer in peers]
-    return Rejection(name, "peers", f"already belongs to a cluster with {listing(shown, 3)}")
+    return Rejection(
+        name,
+        "peers",
+        f"already belongs to a cluster with {listing(shown, 3)}",
+        peers=tuple(str(peer.address) for peer in peers),
+    )

@@ -15,13 +15,7 @@ FailureCause = Literal[
     "client-certificate-rejected",  # the server probably does not trust it
     "certificate-name",  # the server's certificate is not valid for the address
     "no-cluster-mode",  # an announced address reaches a standalone server
-    "stopped",  # the runtime reports this and the next two, so the node was not dialed
-    "paused",
-    "detached",
 ]
-
-KNOWN_DOWN: tuple[FailureCause, ...] = ("stopped", "paused", "detached")
-"""The causes that neither a retry nor a longer timeout can change."""
 
 REJECTED_CERTIFICATE_HINT = (
     "pass a valid client certificate from a CA that the server trusts, with --tls-cert and --tls-key"

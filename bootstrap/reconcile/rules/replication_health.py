@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import ALL_SLOTS
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
-from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, check_responding
 from valkey_bootstrap.reconcile.rules.replication_views import (
     MonitoredInstance,
     SentinelView,
@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
     sentinel_views,
     server_views,
 )
-from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
+from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.text import plural
 
 
@@ -59,7 +59,7 @@ def check_replication_converged(views: Views) -> HealthReport:
     servers = server_views(views)
     sentinels = sentinel_views(views)
     primary = current_primary(views)
-    issues = [HealthIssue.silent(name, view) for name, view in views.items() if isinstance(view, PollFailure)]
+    issues = list(check_responding(views))
     if primary is None and servers:
         issues.append(HealthIssue("", "coverage", "no responding server is a primary"))
     for name, server in servers.items():

@@ -17,7 +17,8 @@ from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.reconcile.rules.failure_causes import KNOWN_DOWN, FailureCause
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
+from valkey_bootstrap.runtimes.server_state import NodeState
 
 UNKNOWN_HOST = "?"
 """The host to which a node sends clients if it prefers host names, and knows none. Clients cannot connect to it."""
@@ -200,7 +201,7 @@ class PollFailure:
     reason: str  # phrased to follow the node's name
     code: PollFailureCode = "unreachable"
     reply: str = ""  # the error reply of a ``busy`` server
-    stopped: bool = False  # whether the runtime reports the server as stopped
+    state: NodeState = "unknown"  # what the runtime reports, if the node is down
     port_taken: bool = False  # whether another process has the port of the stopped server; `reason` names it
     mismatch: bool = False  # whether the announced address of an external node reaches a server outside its cluster
     cause: FailureCause = "other"
@@ -215,13 +216,8 @@ class PollFailure:
         """Whether the server is still loading its data."""
         return self.reply.startswith("LOADING")
 
-    @property
-    def is_known_down(self) -> bool:
-        """Whether the runtime reports that the server cannot respond."""
-        return self.stopped or self.cause in KNOWN_DOWN
 
-
-STOPPED = PollFailure("stopped", stopped=True)
+STOPPED = PollFailure("stopped", state="stopped")
 """The view of a node whose server is not running."""
 
 TIMEOUT_CODES = ("no-connection", "no-answer")

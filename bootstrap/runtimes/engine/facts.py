@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.subnets import EngineNetwork
 from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
-from valkey_bootstrap.runtimes.server_state import Server, ServerState
+from valkey_bootstrap.runtimes.server_state import NodeState, Server
 
 _SHORT_ID_DIGITS = 12
 _CONTAINER_HOSTNAME = re.compile("[0-9a-f]{12}")
@@ -197,7 +197,7 @@ def server_from_inspect(inspected: Mapping[str, Any], log: str) -> Server:
     )
 
 
-def _server_state(inspected: Mapping[str, Any]) -> ServerState:
+def _server_state(inspected: Mapping[str, Any]) -> NodeState:
     if inspected["State"].get("Paused"):
         return "paused"
     if inspected["State"].get("Running"):

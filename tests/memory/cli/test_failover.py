@@ -49,7 +49,7 @@ async def test_a_replica_of_a_dead_primary_is_promoted(command: InMemoryCli, nod
     assert failovers(command) == [(replica, how)]
     (warning,) = warnings
     assert warning == (f"shop0 does not respond: {replica} takes over, and unreplicated writes are lost; {START}")
-    assert "cannot be reached" in status.nodes[0].health
+    assert status.nodes[0].health == "stopped"
     status = await cluster.start()
     assert status.healthy, status.agreement.doubts
     assert status.nodes[0].primary == replica

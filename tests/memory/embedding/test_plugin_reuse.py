@@ -146,8 +146,8 @@ def test_a_cluster_is_reused_after_its_fault_has_ended(keep, fault, repair):
     assert not keep(spec).created.made
 
 
-@pytest.mark.parametrize(("kind", "is_reused"), [("hidden", True), ("files", True), ("flag", False)])
-def test_a_ping_or_an_aof_rewrite_in_progress_is_no_reason_for_a_replacement(keep, monkeypatch, kind, is_reused):
+@pytest.mark.parametrize(("kind", "is_reused"), [("hidden", True), ("flag", False)])
+def test_a_ping_in_progress_is_no_reason_for_a_replacement(keep, monkeypatch, kind, is_reused):
     keep()
     check = ClusterHealthChecker.check_converged
 

@@ -92,7 +92,7 @@ def test_a_managed_cluster_keeps_a_layout_that_a_new_plan_would_not_have(command
         assert roles(command.json("status")) == before
 
 
-@pytest.mark.parametrize("commands", range(35, 100, 12))
+@pytest.mark.parametrize("commands", range(10, 70, 10))
 def test_an_unfinished_form_with_another_layout_is_completed_or_left_alone(command, monkeypatch, commands):
     monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)  # in memory, locks outlive a kill
     form = uneven_form(command)

@@ -47,14 +47,21 @@ def half_loaded(command, seed):
 # Data that is not fully loaded.
 
 
-@pytest.mark.parametrize("verb", ["start", "create"])
-def test_partly_loaded_data_is_not_reported_as_ready(half_loaded, seed, verb):
-    half_loaded.ok("stop")
-    done = half_loaded(verb, "--progress", "json", "--output", "json")
-    events = [json.loads(line) for line in done.stderr.splitlines()]
-    assert "cluster.ready" not in [event["event"] for event in events]
-    assert [event["message"] for event in events if f"--from={seed}" in event.get("message", "")]
-    assert f"--from={seed}" in json.loads(done.stdout)["unfinished"]
+@pytest.mark.parametrize("verb", ["start", "create", "save backup"])
+def test_partly_loaded_data_is_refused(half_loaded, seed, verb, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    stderr = half_loaded.fails(4, *verb.split())
+    assert "(unfinished)" in stderr
+    assert f"reset valkey --from={seed}" in stderr
+    assert not (tmp_path / "backup").exists()
+
+
+def test_partly_loaded_data_is_not_healthy(half_loaded, seed):
+    status = json.loads(half_loaded("status", "--json").stdout)
+    assert [doubt["kind"] for doubt in status["doubts"]] == ["unfinished"]
+    assert half_loaded("status", "--exit-code").returncode == 7
+    half_loaded.ok("reset", "--from", seed)
+    half_loaded.ok("status", "--exit-code")
 
 
 def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, monkeypatch):
@@ -70,7 +77,7 @@ def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, m
 def test_a_creation_from_other_sources_does_not_complete_the_first(half_loaded, seed, tmp_path):
     other = tmp_path / "other.rdb"
     other.write_bytes(snapshot())
-    stderr = half_loaded("create", "--from", other).stderr
+    stderr = half_loaded.fails(4, "create", "--from", other)
     assert "only partially loaded" in stderr
     assert "is ready" not in stderr
     assert f"--from={seed}" in half_loaded.json("status")["unfinished"]
@@ -78,7 +85,9 @@ def test_a_creation_from_other_sources_does_not_complete_the_first(half_loaded, 
 
 def test_wait_and_the_doctor_name_the_missing_data(half_loaded, seed):
     assert f"--from={seed}" in half_loaded.fails(6, "wait", "--timeout", 1).partition("hint: ")[2]
-    repairs = {finding["cause"]: finding["repair"] for finding in half_loaded.json("doctor")["findings"]}
+    doctor = half_loaded("doctor", "--json")
+    assert doctor.returncode == 7
+    repairs = {finding["cause"]: finding["repair"] for finding in json.loads(doctor.stdout)["findings"]}
     assert f"--from={seed}" in repairs["unfinished"]
 
 

@@ -271,8 +271,9 @@ class ClusterModel:
 
     def _check_that_all_agree(self, world, status):
         healthy = status["health"] == "ok"
+        assert not (healthy and self.half_loaded), str(self)
         waited = world("wait", NAME, "--timeout", 0.1)
-        assert (waited.returncode == 0) == (healthy and not self.half_loaded), f"{self}\n{waited.stderr}"
+        assert (waited.returncode == 0) == healthy, f"{self}\n{waited.stderr}"
         diagnosis = json.loads(world("doctor", NAME, "--quick", "--output", "json").stdout)
         assert (diagnosis["health"] == "ok") == (healthy and not status["faults"]), f"{self}\n{diagnosis['findings']}"
         assert (diagnosis["faults"], diagnosis["unfinished"]) == (status["faults"], status["unfinished"]), str(self)

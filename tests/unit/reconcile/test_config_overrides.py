@@ -32,6 +32,7 @@ from valkey_bootstrap.reconcile.connections.base import Reply, Unreachable
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, find_interrupted_command
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
+from valkey_bootstrap.reconcile.node_settings import DEFAULTS
 from valkey_bootstrap.reconcile.ping_tuner import PingTuner
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
@@ -43,6 +44,7 @@ pytestmark = pytest.mark.usefixtures("simulated_time")
 
 PLAN: Plan = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 TIMEOUT = "cluster-node-timeout"
+APPLIED = replace(managed_override(PLAN), originals={node.name: dict(DEFAULTS) for node in PLAN.nodes})
 
 
 @asynccontextmanager
@@ -93,15 +95,10 @@ async def test_external_servers_get_their_settings_back(journals: Path) -> None:
         assert journal_count(journals) == 0
 
 
-def test_settings_are_expected_as_servers_report_them() -> None:
-    key = "repl-diskless-load"
-    plan = build_plan(ClusterSpec(nodes=1, settings={key: "SwapDB"}), Site.assumed())
-    assert managed_override(plan).originals["valkey0"][key] == "swapdb"
-
-
 async def test_settings_that_did_not_arrive_are_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     lost: list[str] = []
     async with formed() as (servers, clients):
+        before = settings(servers)
         run = clients.run
 
         async def lose_one(name: str, *commands: Command) -> Sequence[Reply]:
@@ -113,7 +110,7 @@ async def test_settings_that_did_not_arrive_are_sent_again(monkeypatch: pytest.M
         async with apply_override(managed_override(PLAN), clients, Reporter("test")):
             monkeypatch.setattr(clients, "run", lose_one)
         assert len(lost) == 1
-        assert [each[TIMEOUT] for each in settings(servers)] == [node.setting(TIMEOUT) for node in PLAN.nodes]
+        assert settings(servers) == before
 
 
 async def test_after_a_kill_the_next_command_restores_the_settings(journals: Path) -> None:
@@ -133,17 +130,12 @@ async def test_after_a_kill_the_next_command_restores_the_settings(journals: Pat
         assert journal_count(journals) == 0
 
 
-@pytest.mark.parametrize("managed", [True, False])
-async def test_a_change_of_the_cluster_also_restores_what_a_killed_formation_left(managed: bool) -> None:
+async def test_a_change_of_external_servers_also_restores_what_a_killed_formation_left() -> None:
     own = {TIMEOUT: PLAN.nodes[0].setting(TIMEOUT)}
     async with formed(own) as (servers, clients):
         before, reporter = settings(servers), Reporter("test")
         (await open_and_stay(clients)).release()
-        override = (
-            managed_override(PLAN, live_change_settings)
-            if managed
-            else await external_override(clients, reporter, "rebalance", live_change_settings)
-        )
+        override = await external_override(clients, reporter, "rebalance", live_change_settings)
         async with apply_override(override, clients, reporter):
             # Clients use the cluster meanwhile, so the node timeout is restored immediately.
             assert {(each[TIMEOUT], each["cluster-ping-interval"]) for each in settings(servers)} == {
@@ -153,10 +145,15 @@ async def test_a_change_of_the_cluster_also_restores_what_a_killed_formation_lef
 
 
 async def test_a_change_of_the_cluster_keeps_what_its_user_has_set() -> None:
-    async with formed({TIMEOUT: "500"}) as (servers, clients):
-        async with apply_override(managed_override(PLAN, live_change_settings), clients, Reporter("test")):
-            pass
-        assert {each[TIMEOUT] for each in settings(servers)} == {"500"}
+    async with formed({TIMEOUT: "500", "repl-diskless-sync-delay": "7"}) as (servers, clients):
+        before = settings(servers)
+        override = managed_override(PLAN, live_change_settings)
+        async with (
+            apply_override(override, clients, Reporter("test")),
+            apply_override(override, clients, Reporter("test")),
+        ):
+            assert settings(servers) != before
+        assert settings(servers) == before
 
 
 def test_a_command_that_was_killed_in_a_container_no_longer_counts_as_running(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,7 +257,7 @@ async def test_nothing_is_changed_if_no_journal_can_be_written(journals: Path, m
 
 async def test_primaries_get_a_low_timeout_while_they_wait_and_then_their_own() -> None:
     primaries = {node.name for node in PLAN.primaries}
-    async with formed() as (servers, clients):
+    async with formed({TIMEOUT: "3000"}) as (servers, clients):
         override = replace(managed_override(PLAN), timing=SLOW_GOSSIP)
         async with apply_override(override, clients, Reporter("test")) as applied:
             tuner = PingTuner(applied, clients, Reporter("test"))
@@ -272,12 +269,12 @@ async def test_primaries_get_a_low_timeout_while_they_wait_and_then_their_own() 
             views = await clients.poll()
             await tuner.adjust(views, check_converged(views), after_meet=False, round_trip=0)
             assert set(timeouts(servers)[opened:]) == {(name, str(SLOW_GOSSIP.timeout)) for name in primaries}
-        assert {server.known_settings()[TIMEOUT] for server in servers} == {PLAN.nodes[0].setting(TIMEOUT)}
+        assert {server.known_settings()[TIMEOUT] for server in servers} == {"3000"}
 
 
 async def test_an_overloaded_machine_gets_slower_pings_once() -> None:
     async with formed() as (servers, clients):
-        tuner, views = PingTuner(managed_override(PLAN), clients, Reporter("test")), await clients.poll()
+        tuner, views = PingTuner(APPLIED, clients, Reporter("test")), await clients.poll()
         for _ in range(2):
             await tuner.adjust(views, check_converged(views), after_meet=True, round_trip=1)
         assert sorted(timeouts(servers)) == [(node.name, str(SLOW_GOSSIP.timeout)) for node in PLAN.nodes]
@@ -287,7 +284,7 @@ async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest
     monkeypatch.setattr("valkey_bootstrap.reconcile.rules.ping_interval.CONCURRENT_PINGERS", 2)
     monkeypatch.setattr("valkey_bootstrap.reconcile.ping_tuner.select_pingers", lambda views, _: tuple(views))
     async with formed() as (servers, clients):
-        tuner = PingTuner(replace(managed_override(PLAN), timing=SLOW_GOSSIP), clients, Reporter("test"))
+        tuner = PingTuner(replace(APPLIED, timing=SLOW_GOSSIP), clients, Reporter("test"))
         views = await clients.poll()
         assert await tuner.adjust(views, check_converged(views), after_meet=False, round_trip=0)
     intervals = [command[3] for _, command in servers.journal if command[1:3] == ("SET", "cluster-ping-interval")]
@@ -299,7 +296,7 @@ async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest
 async def test_a_node_that_leaves_keeps_its_settings() -> None:
     leaving = PLAN.primaries[0].name
     async with formed() as (servers, clients):
-        override = replace(managed_override(PLAN), timing=SLOW_GOSSIP)
+        override = replace(APPLIED, timing=SLOW_GOSSIP)
         staying = {name: settings for name, settings in override.originals.items() if name != leaving}
         tuner = PingTuner(replace(override, originals=staying), clients.only(staying), Reporter("test"))
         waiting = not_ok(await clients.poll())

@@ -58,7 +58,7 @@ def _corrupt_primary_actions(evidence: ReplicationEvidence, name: str) -> tuple[
 def _report_unresponsive(evidence: ReplicationEvidence, name: str, view: PollFailure) -> Finding:
     if view.port_taken:
         return report_port_taken(name, view, (evidence.start_action(name),))
-    if view.stopped:
+    if view.state == "stopped":
         message = f"the {evidence.node_kind(name)} is stopped"
         return Finding(name, "server-stopped", message, needs=(evidence.start_action(name),))
     if view.code not in NOT_CONNECTED:

@@ -22,6 +22,7 @@ from valkey_bootstrap.reconcile.rules.admission import (
 from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views, cluster_views
+from valkey_bootstrap.text import listing, plural
 
 
 async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
@@ -31,6 +32,11 @@ async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, 
     rejections = await confirm_rejections(suspected, plan.nodes, views, ctx.deployment.access.connect)
     if not rejections:
         return
+    foreign = sorted({address for rejection in rejections for address in rejection.peers})
+    if foreign and ctx.deployment.runtime and not ctx.is_first_start:
+        message = f'{plural(len(foreign), "foreign server")} joined "{plan.name}": {listing(foreign)}'
+        hint = f"see how to separate them: {ctx.deployment.command('doctor')}"
+        raise NodeFailed(message, code="another-cluster", hint=hint)
     error = rejection_error(rejections, plan.name if ctx.deployment.runtime else "")
     if ctx.is_first_start and error.code == "login-failed":
         # New servers have accepted the credentials by now, so the ACL file forbids a command.

@@ -42,7 +42,8 @@ from valkey_bootstrap.operations.nodes.launch import await_listening, launch
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.server_config import CONFIG_FILE, NODES_FILE, aof_enabled, with_override
+from valkey_bootstrap.planning.quoting import quote_arg
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, NODES_FILE, OVERRIDE_HEADING, aof_enabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import find_frozen_nodes
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
@@ -308,7 +309,9 @@ async def _launch_servers(
 
     async def spawn(node: PlannedNode) -> None:
         files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets()))
-        files[CONFIG_FILE] = with_override(files[CONFIG_FILE], overrides.get(node.name, {}))
+        if node.name in overrides:
+            lines = [f"{key} {quote_arg(value)}\n" for key, value in overrides[node.name].items()]
+            files[CONFIG_FILE] += OVERRIDE_HEADING + "".join(lines).encode()
         if disposable:
             files |= initial_files(node)
         initial = initial_files(node) if ctx.is_first_start else {}

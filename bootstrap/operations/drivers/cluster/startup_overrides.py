@@ -78,7 +78,7 @@ async def restoring_planned_settings(ctx: ManagedContext, overrides: SettingsByN
     async def restore() -> Mapping[str, str]:
         rejoining = [name for name in planned if planned[name].keys() - {"bind"}]
         await poll_until(ctx.clients.only(rejoining), _describe_unsynced, _SYNC_SECONDS)
-        return await undo_overrides(ctx.deployment, ctx.clients, planned)
+        return await undo_overrides(ctx.deployment, ctx.clients, planned, ctx.reporter)
 
     try:
         yield

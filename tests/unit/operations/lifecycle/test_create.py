@@ -143,7 +143,7 @@ async def test_a_healthy_cluster_is_verified_and_not_touched(lab: Lab) -> None:
 
 async def test_temporary_settings_of_a_killed_command_are_restored(lab: Lab) -> None:
     await lab.create()
-    lab.servers["valkey2"].settings["cluster-node-timeout"] = "500"
+    lab.servers["valkey2"].settings |= {"cluster-node-timeout": "500", "cluster-ping-interval": "100"}
     lab.events.clear()
     await lab.create()
     assert lab.setting("cluster-node-timeout") == {"5000"}

@@ -60,7 +60,7 @@ def test_a_node_that_reports_another_one_as_failing_is_healthy() -> None:
 
 
 def test_a_node_that_does_not_respond_is_reported_once() -> None:
-    views = reported("valkey3", "valkey0", "valkey1") | {"valkey3": PollFailure("stopped", stopped=True)}
+    views = reported("valkey3", "valkey0", "valkey1") | {"valkey3": PollFailure("stopped", state="stopped")}
     assert health(views) == {"valkey0": "ok", "valkey1": "ok", "valkey2": "ok", "valkey3": "stopped"}
 
 

@@ -416,8 +416,11 @@ def test_flags_of_an_unresponsive_node_are_issues_that_are_not_displayed():
 
 
 def test_an_issue_says_why_its_node_is_unresponsive():
-    views = {"a": PollFailure("stopped", stopped=True, port_taken=True), "b": PollFailure.busy("LOADING")}
-    reasons = [(issue.stopped, issue.port_taken, issue.loading) for issue in check_converged(views).issues]
+    views = {"a": PollFailure("stopped", state="stopped", port_taken=True), "b": PollFailure.busy("LOADING")}
+    reasons = [
+        (issue.failure.state == "stopped", issue.failure.port_taken, issue.failure.loading)
+        for issue in check_converged(views).issues
+    ]
     assert reasons == [(True, True, False), (False, False, True)]
 
 

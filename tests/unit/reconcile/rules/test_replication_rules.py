@@ -149,7 +149,6 @@ def test_ready():
         (replica("b", of="other:6379"), "replicates other:6379 instead of a", False),
         (replica("b", link="down"), "replication link is down", False),
         (replica("b", link="down", copying=True), "replication link is down", True),
-        (replica("b", writes_files=True), "is still rewriting its AOF", True),
         (sentinel("s", "t", tilt=True), "TILT", False),
         (sentinel("s", "t", leader=None), "is not monitoring the primary", False),
         (sentinel("s", "t", leader=monitored_instance("b")), "reports b as the primary instead of a", False),
@@ -273,8 +272,8 @@ def test_a_fault_is_allowed_if_a_failover_can_follow():
     ("info", "field", "usual", "changed"),
     [
         ({"role": "master"}, "role", "replica", "primary"),
-        ({"aof_rewrite_in_progress": "1"}, "writes_files", False, True),
-        ({"aof_rewrite_scheduled": "1"}, "writes_files", False, True),
+        ({"aof_rewrite_in_progress": "1"}, "rewrites_aof", False, True),
+        ({"aof_rewrite_scheduled": "1"}, "rewrites_aof", False, True),
         ({"second_repl_offset": "15"}, "was_replica", False, True),
         ({"master_link_down_since_seconds": "-1"}, "synced", True, False),
         ({"master_link_down_since_seconds": "3"}, "synced", True, True),
