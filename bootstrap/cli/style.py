@@ -24,7 +24,7 @@ _ANSI_STYLE = r"\x1b\[(?:[012]|3[1-6])m"
 _INDENTED_LABEL = r" +\S{1,24}  +"
 """Matches the first column of a row such as ``    repair   TEXT``. The text wraps within its own column."""
 
-_UNBREAKABLE = r"(?:`[^`]*`|\(use (?=--)|--[a-z-]+ [\dA-Z]+\b(?: (?=--))?|[^ ])+"
+_UNBREAKABLE = r"(?:`[^`]*`|\(use (?=--)|--[a-z-]{1,40}+ [\dA-Z]+\b(?: (?=--))?|[^ ])+"
 """Matches a word, a command in backticks, or flags with their values, such as ``--nodes 6 --replicas 1``."""
 
 _DEFAULT_SCREEN = os.terminal_size((80, 24))
@@ -87,7 +87,7 @@ def _wrap_line(line: str, width: int) -> Iterator[str]:
     current = label[0] if label else ""
     margin = len(line) - len(line.lstrip(" "))
     indent = " " * (len(current) or margin + 2)
-    for space, word in re.findall(f"( *)({_UNBREAKABLE})", line.removeprefix(current)):
+    for space, word in re.findall(f"(?<! )( *+)({_UNBREAKABLE})", line.removeprefix(current)):
         if space and current and len(click.unstyle(current + space + word)) > width:
             yield current
             current = indent + word

@@ -7,7 +7,7 @@ import re
 # The quantifiers are possessive and match whole runs. Otherwise the regex engine would keep a few hundred bytes of
 # backtracking state for each character of a long argument.
 _DOUBLE_QUOTED = rb'''"(?P<double>(?:[^"\\]++|\\.)*+)"'''
-_SINGLE_QUOTED = rb"'(?P<single>(?:\\'|(?>[^']*[^'\\])|\\)*)'"
+_SINGLE_QUOTED = rb"'(?P<single>(?:[^']*+(?<=\\)')*[^']*+)'"
 _ARGUMENT = re.compile(rb"""(?P<bare>[^\s"']*+)(?:%b|%b)?(?:\s+|$)""" % (_DOUBLE_QUOTED, _SINGLE_QUOTED))
 """One argument: an unquoted part, optionally followed by a double-quoted or single-quoted part."""
 _LEADING_WORDS = re.compile(rb"""(?:[^\s"']++\s++)++""")

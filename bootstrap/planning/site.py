@@ -20,7 +20,7 @@ ASSUMED_NEIGHBOURS = 1024
 """The capacity of the kernel's neighbour table that a dry run assumes: the Linux default."""
 
 _MAX_VERSION_DIGITS = 9
-_TAG = r"(?P<flavor>valkey|redis)[^/:@]*:v?(?P<version>\d+(\.\d+){0,2})"
+_TAG = r"(?P<flavor>valkey|redis)[^/:@]{0,255}+:v?(?P<version>\d+(\.\d+){0,2})"
 
 EngineProduct = Literal["docker", "podman", "rancher-desktop"]
 EngineLocation = Literal["local", "desktop", "rootless", "nested", "dev-container", "remote", "dind"]

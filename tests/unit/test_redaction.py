@@ -35,6 +35,7 @@ from valkey_bootstrap.redaction import is_secret_name, mask_command, mask_comman
         (b"not UTF-8: \x9b".decode(errors="surrogateescape"), "not UTF-8: \\x9b"),
         ("'requirepass needle' has no value", "'requirepass ***' has no value"),
         ("Error in ACL SETUSER modifier 'needle': Syntax", "Error in ACL SETUSER modifier '***': Syntax"),
+        ("Error in ACL SETUSER modifier 'a truncated needle", "Error in ACL SETUSER modifier '***"),
         ("a\x1b[2J\rb\x9b\r\n", "a\\x1b[2J\\rb\\x9b\r\n"),
     ],
 )

@@ -30,7 +30,7 @@ _TOKEN = re.compile(
 )
 _DIGEST = re.compile(rb"[0-9A-Fa-f]{40}")
 _NO_CLUSTER_SHEBANG = re.compile(rb"#![^\n]*[=,]no-cluster\b")
-_NO_CLUSTER_FLAG = re.compile(rb"""\bflags\s*=\s*\{[^}]*["']no-cluster["']""")
+_NO_CLUSTER_FLAG = re.compile(rb"""\bflags\s*=\s*\{[^{}]*["']no-cluster["']""")
 _FUNCTION_NAME = re.compile(rb"""\bfunction_name\s*=\s*["'](\w+)["']""")
 
 

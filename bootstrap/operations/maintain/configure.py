@@ -455,7 +455,7 @@ async def _try_live(cluster: ManagedDeployment, survey: _ConfigSurvey) -> None:
 
 
 def _bad_setting_error(survey: _ConfigSurvey, reply: ServerError) -> UsageError:
-    key, _, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", reply.text).rpartition("\n")
+    key, _, reason = re.sub(r"^.*argument '([^']*+)'\) - ", r"\1\n", reply.text).rpartition("\n")
     subject = f"{key}={_redact_value(key, survey.live[key])}" if key in survey.live else "the settings"
     return UsageError(f"{survey.canary} rejected {subject}: {reason}; nothing was changed", code="bad-setting")
 

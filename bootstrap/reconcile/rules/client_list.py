@@ -13,4 +13,4 @@ def parse_client_list(reply: object) -> list[ClientInfo]:
     """Return the connections in a reply. An error has none: the user may lack the permission."""
     if not isinstance(reply, str):
         return []
-    return [dict(re.findall(r"([\w-]+)=(\S*)", line)) for line in reply.splitlines()]
+    return [dict(re.findall(r"(?<!\S)([\w-]+)=(\S*)", line)) for line in reply.splitlines()]
