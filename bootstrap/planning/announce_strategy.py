@@ -255,6 +255,12 @@ def _host_name_announcement(name: str, site: Site, engine: Engine, reason: str) 
         inside = HOST_GATEWAY
     elif engine.place in ("remote", "dind"):
         gateway = inside = resolved.address
+    elif engine.product == "podman":
+        raise UsageError(
+            "containers cannot reach this machine by name: Podman on Linux has no fixed `host-gateway` address",
+            code="announce-impossible",
+            hint="omit --announce-host, or use Docker",
+        )
     else:
         gateway = inside = HOST_GATEWAY
     return Announcement("host-name", reason, name, resolved.address, gateway, inside)

@@ -258,7 +258,8 @@ class Images:
     @contextmanager
     def _temporary_container(self, image: str, **options: Any) -> Iterator[str]:
         """Create a container, and remove it at the end of the block."""
-        container: str = self._api.create_container(image, **options)["Id"]
+        # Podman sends the stop signal even for a forced removal, and then waits for ten seconds.
+        container: str = self._api.create_container(image, stop_signal="SIGKILL", **options)["Id"]
         try:
             yield container
         finally:
@@ -267,24 +268,24 @@ class Images:
     def host_gateway(self, server: ServerInfo) -> str:
         """Return the address that the engine substitutes for ``host-gateway``, at which containers reach the host.
 
-        It is read from the ``/etc/hosts`` of a temporary container.
+        It is read from the ``/etc/hosts`` of a temporary container, whose server waits for a configuration on stdin.
+        Podman has that file only while the container runs.
         """
         host_config = self._api.create_host_config(extra_hosts={_GATEWAY_HOSTNAME: "host-gateway"})
         with (
             engine_errors("report the address of `host-gateway`"),
-            # The engine writes the file when it starts the container. It stays readable after the container exits.
             self._temporary_container(
-                server.path, entrypoint=[server.program], command=["--version"], host_config=host_config
+                server.path, entrypoint=[server.program], command=["-"], stdin_open=True, host_config=host_config
             ) as container,
         ):
             self._api.start(container)
             chunks, _ = self._api.get_archive(container, "/etc/hosts")
             address = find_in_hosts_file(unpack_file(chunks).decode(errors="replace"), _GATEWAY_HOSTNAME)
-        if address is None:
+        if address is None or address == "host-gateway":  # Podman 4.3 copies the word into the file
             raise RuntimeUnavailable(
-                "containers cannot reach this machine by name: this Docker version does not support `host-gateway`",
+                "containers cannot reach this machine by name: this container engine does not support `host-gateway`",
                 code="no-host-gateway",
-                hint="use Docker 20.10 or newer, or omit --announce-host",
+                hint="upgrade Docker or Podman, or omit --announce-host",
             )
         return address
 

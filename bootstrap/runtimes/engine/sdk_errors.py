@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from http.client import IncompleteRead
+from tarfile import ReadError
 
 from docker.credentials.errors import StoreError
 from docker.errors import APIError, DockerException, ImageNotFound, NotFound
@@ -58,8 +59,8 @@ def engine_errors(
         mapped_error = map_error(error) if map_error else None
         raise mapped_error or _refused_error(action, error) from error
     # The SDK raises one of these when it cannot reach the engine. Errors from `requests` are OSErrors, and `urllib3`
-    # errors occur when a stream is interrupted.
-    except (DockerException, OSError, HTTPError) as error:
+    # errors occur when a stream is interrupted. Podman sends an empty archive if a container exits during a copy.
+    except (DockerException, OSError, HTTPError, ReadError) as error:
         raise unavailable_error(error, timeout) from error
     except platforms.named_pipe_errors() as error:
         raise unavailable_error(error, timeout) from error
@@ -105,7 +106,7 @@ def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
         return no_engine_error()
     if _has_cause(causes, TimeoutError) or "timed out" in str(error).lower():
         return engine_timeout_error(timeout)
-    if _has_cause(causes, ConnectionError, IncompleteRead):
+    if _has_cause(causes, ConnectionError, IncompleteRead, ReadError):
         return RuntimeUnavailable(
             f"the Docker Engine at {url} closed the connection",
             code="engine-gone",

@@ -420,6 +420,13 @@ def test_neighbours_are_blocked_where_the_engine_lets_them_in(strategy: Strategy
         assert not more
 
 
+@pytest.mark.parametrize("place", ["local", "rootless"])
+def test_podman_on_linux_cannot_announce_a_host_name(place: EngineLocation) -> None:
+    site = Site("docker", (Host("h"),), NEW, engine=Engine(place, "5.8.2", product="podman"), names={"me.lan": MAPPED})
+    with pytest.raises(UsageError, match="Podman on Linux has no fixed `host-gateway` address"):
+        choose_announcement(ClusterSpec(announce_host="me.lan"), site)
+
+
 @pytest.mark.parametrize(("address", "blocked"), [("127.0.0.1", True), ("192.168.1.5", False)])
 def test_opened_ports_are_not_blocked(address: str, blocked: bool) -> None:
     chosen = Announcement("host-name", "because", "me.lan", address)

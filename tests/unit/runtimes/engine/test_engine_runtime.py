@@ -356,6 +356,47 @@ def test_podman_finds_the_containers_and_volumes_of_a_cluster() -> None:
     assert engine.created_volumes == {"t0-data": engine.created[0]["Labels"]}
 
 
+class HostsFileEngine:
+    """Like Podman, it has the ``/etc/hosts`` of a container only while that runs."""
+
+    def __init__(self, hosts: bytes | None) -> None:
+        self.archive = pack_files("etc", {"hosts": hosts}) if hosts else b""
+        self.keeps_running = False
+
+    def create_host_config(self, **_: Any) -> None: ...
+
+    def create_container(self, _image: str, *, command: list[str], stdin_open: bool = False, **_: Any) -> Any:
+        self.keeps_running = command == ["-"] and stdin_open
+        return {"Id": "probe"}
+
+    def start(self, _container: str) -> None: ...
+
+    def get_archive(self, *_: str) -> tuple[list[bytes], None]:
+        return [self.archive if self.keeps_running else b""], None
+
+    def remove_container(self, _container: str, **_: Any) -> None: ...
+
+
+def find_host_gateway(hosts: bytes | None) -> str:
+    api = cast("APIClient", HostsFileEngine(hosts))
+    return Images(lambda: api).host_gateway(planned().server)
+
+
+def test_the_host_gateway_is_read_from_a_running_container() -> None:
+    assert find_host_gateway(b"192.168.127.254\thost-gateway.valkey-bootstrap\n") == "192.168.127.254"
+
+
+@pytest.mark.parametrize(
+    ("hosts", "code"),
+    [(b"host-gateway\thost-gateway.valkey-bootstrap\n", "no-host-gateway"), (None, "engine-gone")],
+    ids=["podman-4.3", "empty-archive"],
+)
+def test_an_unknown_host_gateway_is_an_error_of_the_engine(hosts: bytes | None, code: str) -> None:
+    with pytest.raises(RuntimeUnavailable) as raised:
+        find_host_gateway(hosts)
+    assert raised.value.code == code
+
+
 def test_the_log_resumes_from_a_time_with_a_local_offset(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: dict[str, Any] = {}
     monkeypatch.setattr(engine, "logs", lambda _, **wanted: asked.update(wanted))
