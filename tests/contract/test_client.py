@@ -538,12 +538,10 @@ async def test_a_module_is_listed_and_refuses_jobs_that_move_slots(world: Contra
     assert modules_allow_jobs(str(await world.ask(plan, 1, "INFO", "modules")))
 
 
-async def test_a_server_finds_the_keys_of_a_command(world: ContractWorld) -> None:
+async def test_a_server_describes_the_keys_of_a_command(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
-    asked = ("GET x", "SET x 1", "DBSIZE", "PING")
-    replies = [await world.ask(plan, 0, "COMMAND", "GETKEYS", *command.split()) for command in asked]
-    assert replies[:2] == [["x"], ["x"]]
-    assert [str(reply).removeprefix("ERR ") for reply in replies[2:]] == ["The command has no key arguments"] * 2
+    entries = await world.ask(plan, 0, "COMMAND", "INFO", "GET", "SET", "DBSIZE", "PING")
+    assert [entry[3:6] for entry in entries] == [[1, 1, 1], [1, 1, 1], [0, 0, 0], [0, 0, 0]]
 
 
 async def test_a_user_has_several_passwords_until_one_is_required(world: ContractWorld) -> None:

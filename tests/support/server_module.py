@@ -1,4 +1,4 @@
-"""A no-op server module."""
+"""A server module whose only command does nothing."""
 
 from __future__ import annotations
 

@@ -23,6 +23,7 @@ from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.rules.command_info import unchecked_keys
 from valkey_bootstrap.text import listing
 
 MAX_REDIRECTIONS = 16
@@ -102,7 +103,7 @@ class Session:
         self._default: Address | None = None  # the node for commands without a key
         self._watching: Address | None = None  # the node that has received WATCH
         self._transaction: Address | None = None  # the node that has received MULTI
-        self._queued: list[Sequence[bytes]] = []  # the commands of that transaction
+        self._queued: list[Sequence[bytes] | None] = []  # its commands; None for an `EXISTS` of `_send`
         self._can_move_transaction = False
 
     @property
@@ -265,16 +266,29 @@ class Session:
 
     async def _follow_redirections(self, node: Address, command: Sequence[bytes]) -> tuple[Address, Reply]:
         """Return the node that has run a command, and its reply."""
-        reply = await self._connections.request(node, command)
+        reply = await self._send(node, command)
         for _ in range(MAX_REDIRECTIONS):
             redirection = routing.parse_redirection(reply)
             if redirection is None:
                 break
             node = await self._redirect(node, redirection)
-            if redirection.asking:
-                await self._connections.request(node, [b"ASKING"])
-            reply = await self._connections.request(node, command)
+            reply = await self._send(node, command, asking=redirection.asking)
         return node, reply
+
+    async def _send(self, node: Address, command: Sequence[bytes], *, asking: bool = False) -> Reply:
+        """Send a command. If the node may not check the slots of its keys, `EXISTS` gets the redirection or error."""
+        keys = unchecked_keys(command) if self._connections.deployment.discovery.cluster_mode else []
+        commands = [[b"EXISTS", *keys], command] if keys else [command]
+        reply: Reply = None
+        for each in commands:
+            if asking:
+                await self._connections.request(node, [b"ASKING"])
+            reply = await self._connections.request(node, each)
+            if isinstance(reply, ServerError):
+                break
+            if reply == "QUEUED" and self._transaction:
+                self._queued.append(command if each is command else None)
+        return reply
 
     async def _redirect(self, sender: Address, redirection: routing.Redirection) -> Address:
         target = await self._connections.resolve(redirection.address, sender)
@@ -347,7 +361,7 @@ class Session:
         connections = self._connections
         if routing.needs_all_primaries(command) and connections.deployment.discovery.cluster_mode and not self._pinned:
             self._output.show_note(f"In a transaction, this runs only on {connections.name_of(node)}")
-        reply = await connections.request(node, command)
+        reply = await self._send(node, command)
         redirection = routing.parse_redirection(reply)
         if redirection and not redirection.asking and self._can_move_transaction:
             await connections.request(node, [b"DISCARD"])
@@ -356,12 +370,12 @@ class Session:
             if isinstance(refusal, ServerError):
                 raise NodeFailed(f"{connections.name_of(node)} rejected `MULTI`: {refusal}", code="refused")
             self._transaction = node
-            reply = await connections.request(node, command)
+            self._queued = []
+            reply = await self._send(node, command)
         self._can_move_transaction = False
-        if reply == "QUEUED":
-            self._queued.append(command)
-        elif isinstance(reply, list):  # `EXEC` has run them
-            for queued in self._queued:
+        if isinstance(reply, list):  # `EXEC` has run them
+            reply = [result for result, queued in zip(reply, self._queued, strict=False) if queued]
+            for queued in filter(None, self._queued):
                 self._history.record(queued, connections.id_of(node))
         # `EXEC` ends a transaction even if it fails.
         has_ended = reply in ("OK", "RESET") or routing.match_command(command, {"EXEC"})

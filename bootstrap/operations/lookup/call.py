@@ -16,13 +16,11 @@ from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable, escape_reply
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
+from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, unchecked_keys
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
 NodeSelector = Literal["all", "primaries", "replicas", "owner"]
-
-_SHARDED_PUBSUB_COMMANDS = ("SPUBLISH", "SSUBSCRIBE", "SUNSUBSCRIBE")
-"""Shard channels hash to slots like keys, but `COMMAND GETKEYS` does not report them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +61,8 @@ async def call(
     if not command:
         hint = f"put the command at the end: `valkey-bootstrap call -c {deployment.name} PING`"
         raise UsageError("no command specified", hint=hint)
+    args = [arg.encode(errors="surrogateescape") for arg in command]
+    unchecked = unchecked_keys(args) if deployment.discovery.cluster_mode else []
     deployment = (await deployment.refreshed()).trusting_nodes(_as_refs(which))
     async with deployment.all_clients() as clients:
         views = await clients.poll()
@@ -71,7 +71,7 @@ async def call(
         if which in ("all", "owner") and command[0].upper() == "SENTINEL" and deployment.sentinels:
             which = list(deployment.sentinels)
         if which == "owner":
-            which = await _owner_of_first_key(command, clients, views, nodes) or "all"
+            which = await _owner_of_first_key(args, clients, views, nodes) or "all"
         targets = [node.name for node in await _select_nodes(deployment, which, roles, views)]
         if which in ("primaries", "replicas") and not targets and not responding_servers(views):
             # The roles are unknown, and an empty result would look like a success.
@@ -81,9 +81,15 @@ async def call(
                 if isinstance(view, PollFailure) and name not in deployment.sentinels
             ]
         timeouts = {name: None if isinstance(view, PollFailure) else timeout for name, view in views.items()}
-        replies, errors = await run_per_node(
-            dict.fromkeys(targets), lambda name: clients.read(name, command, within=timeouts[name])
-        )
+
+        async def send(name: str) -> Sequence[Reply]:
+            if unchecked:
+                (reply,) = await clients.run_raw(name, ("EXISTS", *unchecked), within=timeouts[name])
+                if isinstance(reply, ServerError):
+                    return [reply]
+            return await clients.read(name, command, within=timeouts[name])
+
+        replies, errors = await run_per_node(dict.fromkeys(targets), send)
     answers = []
     for index, name in enumerate(targets):
         if name in targets[:index]:
@@ -104,22 +110,22 @@ def has_shut_down(command_name: str, error: BaseException) -> bool:
 
 
 async def _owner_of_first_key(
-    command: Command, clients: Clients, views: Views, nodes: Sequence[NodeStatus]
+    args: Sequence[bytes], clients: Clients, views: Views, nodes: Sequence[NodeStatus]
 ) -> Sequence[str]:
-    """Return the primary that serves a command's first key. The result is empty if there is no key or no owner.
+    """Return the primary that serves a command's first key. The result is empty if there is no key or no owner."""
 
-    Key extraction is left to the servers, because they also know the commands of their modules. If the keys span
-    several slots, the primary rejects the command with its own error.
-    """
-    replies, _ = await run_per_node(
-        responding_servers(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))
-    )
-    keys = next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
-    if command[0].upper() in _SHARDED_PUBSUB_COMMANDS:
-        keys = list(command[1:2])
+    async def query(*words: str | bytes) -> Sequence[Reply]:
+        replies, _ = await run_per_node(responding_servers(views), lambda name: clients.run_raw(name, words))
+        return next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
+
+    entries = await query("COMMAND", "INFO", args[0])
+    if not any(entries):
+        return []
+    info = CommandInfo.from_reply(entries[0])
+    keys = await query("COMMAND", "GETKEYS", *args) if info.needs_getkeys else info.keys_of(args)
     if not keys:
         return []
-    slot = key_slot(keys[0].encode(errors="surrogateescape"))
+    slot = key_slot(keys[0])
     slots = {node.name: node.slots for node in nodes} | {
         name: view.slots for name, view in responding_servers(views).items()
     }

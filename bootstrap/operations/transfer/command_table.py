@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from valkey_bootstrap.data.script import ScriptLine, safe_key_type
+from valkey_bootstrap.data.script import ScriptLine
 from valkey_bootstrap.operations.transfer.primaries import Primaries
-from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
-from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, Keys
+from valkey_bootstrap.reconcile.connections.base import ServerError
+from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, Keys, unchecked_keys
 
 _KEYLESS_COMMANDS = frozenset({
     b"ACL", b"BGSAVE", b"CLIENT", b"CLUSTER", b"CONFIG", b"DEBUG", b"ECHO", b"FLUSHALL", b"FLUSHDB", b"FUNCTION",
     b"INFO", b"KEYS", b"MODULE", b"PING", b"PUBLISH", b"SCRIPT", b"SELECT", b"WAIT",
 })  # fmt: skip
-_NUMKEYS_COMMANDS = (b"EVAL", b"FCALL")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,33 +46,22 @@ class CommandTable:
         keys: dict[int, Keys] = {}
         unresolved = []
         for line in lines:
-            info = self.info(line.args)
-            if info is not None and not info.has_movable_keys:
-                keys[line.number] = line.args[info.keys]
-            elif safe_key_type(line.args) is not None:
-                keys[line.number] = line.args[1:2]
-            else:
+            info = self.known.get(line.args[0].upper()) if self.known else None
+            keys[line.number] = info.keys_of(line.args) if info else _guess_keys(line.args)
+            if info and info.needs_getkeys:
                 unresolved.append(line)
         replies = await self.primaries.send_to_one([("COMMAND", "GETKEYS", *line.args) for line in unresolved])
         for line, reply in zip(unresolved, replies, strict=True):
-            keys[line.number] = _keys_from_reply(reply, line.args)
+            if isinstance(reply, list):
+                keys[line.number] = reply
         return keys
 
 
-def _keys_from_reply(reply: Reply, args: Sequence[bytes]) -> Keys:
-    if isinstance(reply, list):
-        return reply
-    if str(reply).startswith(("NOPERM", "unknown command 'COMMAND'")):
-        return _guess_keys(args)
-    # A command that the server does not understand has no keys. All primaries refuse it.
-    return []
-
-
 def _guess_keys(args: Sequence[bytes]) -> Keys:
-    """Return the argument at the usual key position. If the guess is wrong, the server redirects the command."""
+    """Return the usual key of a command without `COMMAND INFO`. If the guess is wrong, the server redirects it."""
     command = args[0].upper()
     if command in _KEYLESS_COMMANDS or command.startswith(b"FT."):
         return []
-    if command.startswith(_NUMKEYS_COMMANDS):
+    if command.startswith((b"EVAL", b"FCALL")):
         return [] if args[2:3] == [b"0"] else args[3:4]
-    return args[1:2]
+    return unchecked_keys(args) or args[1:2]

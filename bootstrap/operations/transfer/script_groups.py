@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, safe_key_type
 from valkey_bootstrap.planning.slots import format_ranges, key_slot, merge
 from valkey_bootstrap.reconcile.connections.base import Reply
-from valkey_bootstrap.reconcile.rules.command_info import Keys
+from valkey_bootstrap.reconcile.rules.command_info import Keys, unchecked_keys
 
 _MISSING = b"none"
 """The reply of `TYPE` for a key that does not exist."""
@@ -34,6 +34,12 @@ class LineGroup:
 
 Batch = Sequence[LineGroup]
 """The groups of the lines that were read from a file at once."""
+
+
+def reject_cross_slot(line: ScriptLine) -> ScriptLine:
+    """Replace a line that a node may accept with keys in different slots by one that gets the `CROSSSLOT` error."""
+    keys = unchecked_keys(line.args)
+    return ScriptLine(line.number, [b"EXISTS", *keys], line.last) if len(set(map(key_slot, keys))) > 1 else line
 
 
 def pipelined_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Iterator[list[ScriptLine]]:

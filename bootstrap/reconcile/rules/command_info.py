@@ -66,6 +66,7 @@ class CommandInfo:
         has_movable_keys: whether the positions depend on the options.
         subcommands: the subcommands, by uppercase name.
         key_specs: the description of movable keys.
+        needs_getkeys: whether a module finds the keys with its own code. `keys_of` may then miss some or all of them.
     """
 
     name: bytes
@@ -74,6 +75,7 @@ class CommandInfo:
     has_movable_keys: bool
     subcommands: Mapping[bytes, CommandInfo]
     key_specs: Sequence[KeySpec]
+    needs_getkeys: bool = False
 
     @classmethod
     def from_reply(cls, reply: Sequence[Any]) -> CommandInfo:
@@ -82,7 +84,8 @@ class CommandInfo:
         by_name = {entry[0].partition(b"|")[2].upper(): cls.from_reply(entry) for entry in subcommands}
         has_movable_keys = b"movablekeys" in flags
         key_specs = [KeySpec.from_reply(spec) for spec in specs] if has_movable_keys else []
-        return cls(name.upper(), arity, keys, has_movable_keys, by_name, key_specs)
+        needs_getkeys = (has_movable_keys and b"module" in flags) or any(sub.needs_getkeys for sub in by_name.values())
+        return cls(name.upper(), arity, keys, has_movable_keys, by_name, key_specs, needs_getkeys)
 
     @property
     def needs_line_check(self) -> bool:
@@ -106,8 +109,20 @@ class CommandInfo:
             destinations = [value for option, value in sort_options(args) if option == b"STORE"]
             return keys + destinations[-1:]
         if self.name == b"MIGRATE":
-            return keys[:1] if keys[0] else keys[1:]  # an empty key means that they follow `KEYS`
+            return keys[1:] if keys[:1] == [b""] else keys[:1]  # an empty key means that they follow `KEYS`
         return keys
+
+
+_MSETEX_KEYS = KeySpec({b"index": 1}, {b"keynumidx": 0, b"firstkey": 1, b"keystep": 2})
+
+
+def unchecked_keys(args: Sequence[bytes]) -> Keys:
+    """Return the keys whose slots a cluster node may not check, so that the sender has to, for example with `EXISTS`.
+
+    Every node of Valkey 9.1.0 accepts any `MSETEX`, and stores keys that no client can read. `COMMAND` does not reveal
+    that. The key specification is built in, since some users may not run `COMMAND`, and a transaction cannot.
+    """
+    return _MSETEX_KEYS.keys_of(args) if args[0].upper() == b"MSETEX" else []
 
 
 def sort_options(args: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:

@@ -136,6 +136,23 @@ def test_no_command_escapes_its_transaction(shop):
     assert words[-2:] == ["a", "2"]
 
 
+def test_msetex_stores_only_keys_that_can_be_read(shop):
+    """Valkey 9.1.0 accepts it on any node. The keys `b` and `c` are on one node, but in different slots."""
+    pipe(shop, b"FLUSHALL")
+    for key in "ab":
+        assert shop.ok("cli", "msetex", 1, key, 1, "EX", 100).strip() == "1"
+    assert replies(shop, "MSETEX 2 {a}1 2 {a}2 3; MGET a {a}1 {a}2; GET b", "--node", 0) == ["1", "1", "2", "3", "1"]
+    for key in "ab":
+        script = f"MULTI; MSETEX 1 {key} 4; INCR {key}; MSETEX 1 {key} 6 NX; EXEC"
+        assert replies(shop, script) == ["OK", "QUEUED", "QUEUED", "QUEUED", "1", "5", "0"]
+
+    pipe(shop, b"FLUSHALL")
+    assert "CROSSSLOT" in replies(shop, "MSETEX 2 b 1 c 1")
+    assert "EXECABORT" in replies(shop, "MULTI; SET b 1; MSETEX 1 a 1; EXEC")
+    assert "CROSSSLOT" in replies(shop, "MULTI; SET b 1; MSETEX 1 c 1; EXEC")
+    assert replies(shop, "DBSIZE") == ["0"]
+
+
 def test_ask_redirections_are_followed(shop):
     shop.ok("hold-slot", "--key", "a")
     try:

@@ -11,6 +11,7 @@ import pytest
 from tests.support.commands.rigs import open_rig
 from tests.support.prerequisites import VERSIONS
 from tests.support.raw_client import ask
+from tests.support.server_module import build_module
 from tests.support.snapshots import Entry, snapshot
 from tests.support.value_types import LIBRARY
 from tests.support.waiting import until
@@ -272,6 +273,28 @@ def test_shard_channels_go_to_their_primary(cluster, script):
     assert [(each.node, each.reply) for each in cluster.call("SPUBLISH", "a", "hello", which="owner")] == [
         ("valkey1", 0)
     ]
+
+
+def test_msetex_stores_only_keys_that_can_be_read(rig, cluster, ports, script):
+    """Valkey 9.1.0 accepts it on any node."""
+    cluster.call("ACL", "SETUSER", "app", "reset", "on", ">secret", "~*", "+@all", "-command")
+    without_command = blocking.attach(rig.name, login=Credentials("secret", "app"), **rig.where)
+    for handle in (cluster, without_command):
+        handle.load(script("FLUSHALL", *(f"MSETEX 1 {key} x EX 100" for key in "abc")))
+        with pytest.raises(NodeFailed):
+            handle.load(script("MSETEX 2 d x e x"), keep_going=True)
+        assert "CROSSSLOT" in handle.call("MSETEX", "2", "d", "x", "e", "x", which="owner")[0].error
+        answers = handle.call("MSETEX", "1", "f", "x", which="primaries")
+        assert [answer.reply for answer in answers if not answer.error] == [1]
+        assert [cluster.call("GET", key, which="owner")[0].reply for key in "abcf"] == ["x"] * 4
+        assert key_count(ports) == 4
+
+
+def test_the_keys_that_only_a_module_knows_are_found(processes, script, tmp_path):
+    cluster = blocking.create(**processes.spec(nodes=2, modules=[str(build_module(tmp_path))]))
+    assert cluster.load(script("TINY.TOUCH now a", "TINY.TOUCH now b")).commands == 2
+    answers = [answer for key in "ba" for answer in cluster.call("TINY.TOUCH", "now", key, which="owner")]
+    assert [(answer.node, answer.reply) for answer in answers] == [("valkey0", 1), ("valkey1", 1)]
 
 
 def test_a_new_cluster_gets_pipelined_commands_and_evictions_are_an_error(processes, script):
