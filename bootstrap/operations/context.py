@@ -45,7 +45,6 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec_fields import SpecFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
-from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
@@ -336,11 +335,6 @@ class OperationContext(Generic[D]):
             checked = replace(self.state, state_files=())
             await self.store_state(checked.stored)
             self._shared.state = checked
-
-    async def mark_data_loaded(self) -> None:
-        """Record that the seed data is loaded, if this command repeated the interrupted load."""
-        if Condition.LOADING in self.admission.repeats:
-            await self.store_state(replace(self.stored, loading=None))
 
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have cleared a fault."""

@@ -22,6 +22,7 @@ from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept, may_have_started_this_process
 from valkey_bootstrap.runtimes.server_state import WITHOUT_PORT
+from valkey_bootstrap.runtimes.state_root import mark_in_containers, resolve_state_root
 from valkey_bootstrap.text import listing
 
 PROBE_SECONDS = 1.0
@@ -49,7 +50,7 @@ async def find_cluster_or_seeds(
         # whereas a listing skips that cluster.
         inventory = await list_clusters(runtime, state_root=state_root, name=query.name)
         if inventory.clusters:
-            return require_single_cluster(inventory.clusters, query.name)
+            return await _marked(require_single_cluster(inventory.clusters, query.name), state_root)
         raise_engine_error(inventory.errors)
     # The addresses alone are enough to reach external servers.
     by_address = bool(query.clusters) and not query.name
@@ -59,7 +60,15 @@ async def find_cluster_or_seeds(
         if by_address:
             return query.clusters
         raise
-    return await find_in_inventory(query, inventory, stopped=stopped)
+    match = await find_in_inventory(query, inventory, stopped=stopped)
+    return match if isinstance(match, tuple) else await _marked(match, state_root)
+
+
+async def _marked(cluster: ListedCluster, state_root: StateRoot) -> ListedCluster:
+    """Mark a cluster in containers, which may have been created with another state directory."""
+    if cluster.record.network is not None and not cluster.record.owner:
+        await in_thread(mark_in_containers, resolve_state_root(state_root), cluster.record.name)
+    return cluster
 
 
 async def find_in_inventory(

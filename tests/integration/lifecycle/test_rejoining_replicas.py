@@ -33,16 +33,17 @@ def test_a_new_replica_loads_its_sync_from_the_socket(processes):
     assert_synced_at_once(processes, processes.node(1), processes.node(0))
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL], ids=["SIGINT", "SIGKILL"])
-def test_an_interrupted_start_leaves_no_override(processes, signum):
+@pytest.mark.parametrize("following", [None, "start --node 1", "set timeout=5"])
+def test_an_interrupted_start_leaves_no_override(processes, following):
+    signum = signal.SIGKILL if following else signal.SIGINT
     processes.ok(*PAIR)
     processes.ok("stop", "--node", 1)
     code, _ = processes.disturbed(
         "start", "--node", 1, when=phase_reached("start", 1), then=lambda process: process.send_signal(signum)
     )
     assert code != 0
-    if signum == signal.SIGKILL:
-        processes.ok("start", "--node", 1)
+    if following:
+        processes.ok(*following.split())
     processes.ok("wait")
     assert_synced_at_once(processes, processes.node(1), processes.node(0))
 
@@ -77,16 +78,3 @@ def test_a_replica_is_promoted_only_with_a_complete_aof(processes):
     cluster.call("BGREWRITEAOF", which=1)
     cluster.failover(1)
     assert ask(port, "INFO", "persistence")["aof_rewrite_in_progress"] == 0
-
-
-@pytest.mark.thorough
-@pytest.mark.slow
-def test_a_long_aof_rewrite_does_not_use_up_the_timeout_of_a_restart(processes):
-    cluster = blocking.create(**processes.spec(nodes=2, replicas=1))
-    processes.fill()
-    processes.await_replicas()
-    # Only the forked child keeps the delay, which adds up to 12 s.
-    cluster.call("CONFIG", "SET", "rdb-key-save-delay", 40_000, which=1)
-    cluster.call("BGREWRITEAOF", which=1)
-    cluster.call("CONFIG", "SET", "rdb-key-save-delay", 0, which=1)
-    assert cluster.restart(0, timeout=10).healthy

@@ -71,7 +71,10 @@ def test_no_command_mistakes_another_server_for_a_stopped_one(rig, foreign_at, t
     assert in_use_by(foreign) in rig.error(4, "not-healthy", "set", "--generate-password")
     assert f"{in_use_by(foreign)} (server-port-taken)" in rig("doctor", "--quick").stdout
     assert "free the port" in rig.fails(4, "load", seed)
-    assert f"{holder(foreign)}; a client would connect there" in rig.stderr("export", rig.name)
+    for command in (["export", rig.name], ["status", "-o", "url"], ["status", "-o", "env"], ["status", "--quiet"]):
+        refused = rig(*command)
+        assert (refused.returncode, refused.stdout) == (4, "")
+        assert f"{holder(foreign)}; a client would connect there" in refused.stderr
     assert holder(foreign) in rig.error(4, "port-taken", "reset", rig.name)
     rig.error(4, "port-taken", "start")
 

@@ -33,12 +33,14 @@ def aof_directory(rig, index):
     return rig.directory / rig.node(index) / "appendonlydir"
 
 
-async def erase_aof(rig, index):
-    """Empty the file to which a server appends its writes, as a power cut can."""
+async def erase_aof(rig, index, kept=0.0):
+    """Shorten the file to which a server appends its writes, as a power cut can. `kept` is the share that stays."""
     runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
     manifest = await runtime.read(rig.name, rig.node(index), aof_manifest_path({}))
     [file] = re.findall(r"file (\S+) seq \d+ type i", manifest.decode())
-    await runtime.put(rig.name, rig.node(index), {f"appendonlydir/{file}": b""})
+    path = f"appendonlydir/{file}"
+    content = await runtime.read(rig.name, rig.node(index), path)
+    await runtime.put(rig.name, rig.node(index), {path: content[: int(len(content) * kept)]})
 
 
 def without_elections(rig):
@@ -93,6 +95,37 @@ async def test_a_replica_replaces_a_primary_with_an_empty_aof(rig, replica):
     assert f"over from {rig.node(0)}" in rig.stderr("start")
     assert rig.primaries() == [rig.node(1)]
     assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("process-cluster-stopped", "process-sentinel-running", "docker-standalone-stopped")
+@pytest.mark.parametrize("replica", ["running", "stopped"])
+@every_mode
+async def test_a_replica_replaces_a_primary_with_a_shorter_aof(rig, replica):
+    create_with_keys(rig, *without_elections(rig))
+    rig.kill(*([rig.node(0)] if replica == "running" else []))
+    await erase_aof(rig, 0, kept=0.5)
+    assert f"over from {rig.node(0)}" in rig.stderr("start")
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("process-standalone")
+@every_mode
+async def test_a_copy_that_cannot_be_compared_is_kept_after_a_crash(rig):
+    create_with_keys(rig, *without_elections(rig))
+    rig.ok("stop")
+    assert "warning" not in rig.stderr("start")  # the replica now has all keys in its base file
+    rig.kill()
+    await erase_aof(rig, 0, kept=0.5)
+    assert f"{rig.node(1)} may have other writes: its AOF is kept" in rig.stderr("start")
+
+
+@pytest.mark.sampled("cluster")
+@every_mode
+def test_a_crash_of_all_servers_with_equal_aofs_changes_nothing(processes):
+    create_with_keys(processes)
+    processes.kill()
+    assert "warning" not in processes.stderr("start")
+    assert processes.primaries() == [processes.node(0)]
 
 
 @pytest.mark.sampled("cluster")

@@ -63,6 +63,13 @@ async def test_the_former_primary_is_started_first(model, fault):
     await model.follow_the_advice()
 
 
+@pytest.mark.parametrize("model", MODES, indirect=True)
+@pytest.mark.sampled("sentinel")
+async def test_a_successor_is_killed_after_its_full_sync(model):
+    assert await model.take("kill a successor after its full sync") == "done", model
+    await model.follow_the_advice()
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", MODES, indirect=True)

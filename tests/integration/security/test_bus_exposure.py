@@ -79,6 +79,15 @@ def test_a_start_that_was_killed_before_it_opened_the_data_port_can_be_repeated(
     assert bound_hosts(processes) == CLOSED_BUS
 
 
+def test_closed_data_ports_are_not_healthy_until_the_next_change(processes):
+    processes.ok("--nodes", 1, "--bind", "0.0.0.0", "--generate-password")
+    processes.ok("call", "CONFIG", "SET", "bind", "127.0.0.1")
+    assert processes("status", "--exit-code").returncode == 7
+    assert "its data port is not opened yet" in processes.fails(6, "wait", "--timeout", 1)
+    processes.ok("set", "timeout=5")
+    processes.ok("status", "--exit-code")
+
+
 def test_the_bus_of_a_stored_cluster_stays_open_for_its_peers_on_other_machines(processes):
     processes.ok("--nodes", 1, *OPENED)
     processes.ok("stop")

@@ -32,7 +32,7 @@ STEPS = [
     "reset --from other", "restart --dry-run",
     "scale --nodes 4", "scale --nodes 6", "add-node", "remove-node shop4 --fewer-replicas",
     "reshard --to shop0 --count 3", "rebalance --threshold 0",
-    "crash shop0", "crash shop5", "election",
+    "crash shop0", "crash shop5", "election", "resync shop4 shop0",
 ]  # fmt: skip
 """Command lines, and what `ClusterModel.take` does besides."""
 
@@ -169,3 +169,14 @@ def test_a_stale_replica_that_is_woken_would_erase_the_new_keys(stage, monkeypat
     assert model.take("heal") == "done"
     stored = {key for node in model.world.servers.simulation.nodes.values() for key in node.data["db0"]}
     assert stored < model.keys.keys()
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_successor_that_is_killed_during_its_aof_rewrite_would_erase_its_shard(stage, monkeypatch, waits):
+    if not waits:
+        monkeypatch.setattr("valkey_bootstrap.reconcile.rules.views.NodeView.has_unwritten_keys", False)
+    model = model_in_state(stage, "nothing")
+    assert model.take("resync shop4 shop0") == "done"
+    model.take("heal")
+    stored = {key for node in model.world.servers.simulation.nodes.values() for key in node.data["db0"]}
+    assert (stored == model.keys.keys()) == waits

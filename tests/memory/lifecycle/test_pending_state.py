@@ -60,7 +60,7 @@ def test_partly_loaded_data_is_not_healthy(half_loaded, seed):
     status = json.loads(half_loaded("status", "--json").stdout)
     assert [doubt["kind"] for doubt in status["doubts"]] == ["unfinished"]
     assert half_loaded("status", "--exit-code").returncode == 7
-    half_loaded.ok("reset", "--from", seed)
+    half_loaded.ok("reset", "valkey", "--from", seed)
     half_loaded.ok("status", "--exit-code")
 
 

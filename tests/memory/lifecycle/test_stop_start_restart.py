@@ -142,7 +142,8 @@ async def test_a_node_that_joins_again_does_not_change_the_node_timeout_of_those
     command.servers.remove("shop3")
     before = len(command.servers.journal)
     assert (await cluster.start()).healthy
-    changed = {words[2] for _, words in command.servers.journal[before:] if words[:2] == ("CONFIG", "SET")}
+    sent = [words for _, words in command.servers.journal[before:] if words[:2] == ("CONFIG", "SET")]
+    changed = {key for words in sent for key in words[2::2]}
     assert changed == {"cluster-ping-interval", "repl-diskless-sync-delay"}
 
 
@@ -509,3 +510,12 @@ async def test_a_reset_begins_again_if_a_replica_with_keys_is_promoted_meanwhile
     command.servers.simulation.give("shop0", "shop1", range(100))
     with pytest.raises(NodeFailed, match="containing keys"):
         await cluster.reset(timeout=0.5)
+
+
+def test_start_names_a_foreign_server_that_has_joined(command):
+    command.ok("--nodes", 3, "--base-port", 7000)
+    member = command.servers["valkey0"].address
+    command.servers.add("foreign", Address(member.host, 7100))
+    command.servers.simulation.meet("foreign", member, 17000)
+    stderr = command.fails(5, "start")
+    assert '1 foreign server joined "valkey": 127.0.0.1:7100 (another-cluster)' in stderr

@@ -214,6 +214,18 @@ class ClusterModel:
             self.world.servers.simulation.set_up(node, up=False)
         return "done"
 
+    def _resync(self, replica, primary):
+        """Give a replica a full sync and a slow disk. Then kill its primary with `--promote`, and the replica too."""
+        self.world.servers.simulation.views()
+        nodes = self.world.servers.simulation.nodes
+        is_linked = {replica, primary} <= nodes.keys() and nodes[replica].linked
+        if not is_linked or nodes[replica].primary != nodes[primary].id or replica in self.world.frozen_data:
+            return "refused"
+        if self.world.servers[replica].settings["appendonly"] == "yes":
+            self.world.begin_rewrite(replica)
+        outcome = self._run("kill", primary, "--promote")
+        return self._run("kill", replica, "--no-wait") if outcome == "done" else outcome
+
     def _election(self):
         self.world.pass_time(ELECTION_SECONDS)
         return "done"

@@ -15,6 +15,9 @@ SERVERS = {server.path: server for server in (OLD, NEW)}
 ELECTION_SECONDS = 5.0
 """How long a primary must be down before a replica is promoted: the default node timeout."""
 
+REWRITE_SECONDS = 2.0
+"""How long a slow disk takes for the AOF rewrite after a full sync."""
+
 
 @dataclass
 class ModelWorld(InMemoryCli):
@@ -27,6 +30,9 @@ class ModelWorld(InMemoryCli):
     """The keys that each frozen replica had when it froze. Simulated replicas would keep replicating."""
     unsynced: set = field(default_factory=set)
     """The replicas that have not synced since they started. They do not stand for election."""
+
+    rewrites: dict = field(default_factory=dict)
+    """The seconds until the AOF of each of these nodes has its keys. If one is killed before, it starts without any."""
 
     @classmethod
     def new(cls):
@@ -81,10 +87,25 @@ class ModelWorld(InMemoryCli):
 
     def pass_time(self, seconds):
         self.servers.simulation.note_change()  # Nodes ping each other.
+        for name in list(self.rewrites):
+            self.rewrites[name] -= seconds
+            if self.rewrites[name] <= 0:
+                self.end_rewrite(name, is_killed=False)
         self.waited += seconds
         if self.waited >= ELECTION_SECONDS:
             self.waited = 0.0
             self.elect()
+
+    def begin_rewrite(self, name):
+        self.rewrites[name] = REWRITE_SECONDS
+        self.servers.simulation.nodes[name].rewrites_aof = True
+
+    def end_rewrite(self, name, *, is_killed):
+        node = self.servers.simulation.nodes.get(name)
+        if self.rewrites.pop(name, None) is not None and node is not None:
+            node.rewrites_aof = False
+            if is_killed:
+                node.data = {"db0": {}}
 
     def note_synced_replicas(self):
         nodes = self.servers.simulation.nodes.values()
@@ -150,6 +171,8 @@ class VersionedRuntime(KillableRuntime):
         world = self._world
         world.spend_effect()
         await super().control(name, node, action, **kwargs)
+        if action in ("stop", "kill"):
+            world.end_rewrite(node, is_killed=action == "kill")
         simulated = self.servers.simulation.nodes[node]
         if action == "pause" and simulated.primary:
             world.frozen_data[node] = copy.deepcopy(simulated.data)

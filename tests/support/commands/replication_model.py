@@ -26,6 +26,8 @@ SECONDS = 40
 _NO_AUTO_FAILOVER = {"down-after-milliseconds": "600000"}
 """Disables automatic failover, so that a busy machine cannot change the sequence of events."""
 
+_MICROSECONDS_PER_KEY = 20_000
+
 _RUNTIME_EFFECTS = ("start", "control", "put", "amend", "store_state")
 _MUTATING_COMMANDS = ("REPLICAOF", "CLIENT", "CONFIG", "ACL", "FLUSHDB", "RESTORE")
 
@@ -44,6 +46,7 @@ STEPS = {
     "kill the primary": lambda model: model.cluster.kill(key="any", wait=False),
     "kill and promote": lambda model: model.cluster.kill(promote=True, timeout=SECONDS),
     "kill the last node": lambda model: model.cluster.kill(model.cluster.nodes[-1].name, wait=False),
+    "kill a successor after its full sync": lambda model: model.kill_fresh_successor(),
     "freeze the primary": lambda model: model.cluster.freeze(key="any", wait=False),
     "freeze and promote": lambda model: model.cluster.freeze(promote=True, timeout=SECONDS),
     "fill-memory": lambda model: model.cluster.fill_memory(),
@@ -151,6 +154,29 @@ class ReplicatedModel:
     async def fail_over(self):
         status = await self.cluster.status()
         await self.cluster.failover((status.primary or status.nodes[1]).name, timeout=SECONDS)
+
+    async def kill_fresh_successor(self):
+        """Give the replicas a full sync and a slow disk. Then promote one, and kill it at once."""
+        effects_left, self.effects_left = self.effects_left, None
+        await self.follow_the_advice()
+        status = await self.cluster.status()
+        replicas = [node.name for node in status.nodes if node.role == "replica"]
+        # They miss the new keys, and get a replication id of their own.
+        await self.cluster.call("REPLICAOF", "NO", "ONE", which=replicas)
+        await self.cluster.call("CONFIG", "SET", "rdb-key-save-delay", _MICROSECONDS_PER_KEY, which=replicas)
+        keys = [f"key{len(self.history)}-{number}" for number in range(100)]
+        await self.cluster.call("MSET", *(word for key in keys for word in (key, 1)), which=status.primary.name)
+        address = status.primary.addresses.host
+        await self.cluster.call("REPLICAOF", address.host, address.port, which=replicas)
+        with anyio.fail_after(SECONDS):
+            while (await self.cluster.status()).agreement.issues or (await self.cluster.status()).gaps:
+                await anyio.sleep(0.02)
+        self.keys.update(keys)
+        # A running rewrite keeps the delay.
+        await self.cluster.call("CONFIG", "SET", "rdb-key-save-delay", 0, which=replicas)
+        self.effects_left = effects_left
+        await self.cluster.kill(promote=True, timeout=SECONDS)
+        await self.cluster.kill(key="any", wait=False)
 
     async def save_and_load(self):
         directory = self.directory / f"saved{len(self.history)}"

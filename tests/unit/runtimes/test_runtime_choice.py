@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -21,6 +20,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+from valkey_bootstrap.runtimes.state_root import mark_in_containers, resolve_state_root
 
 
 @dataclass
@@ -78,22 +78,15 @@ async def test_no_second_cluster_of_the_same_name_is_created_elsewhere(
     assert (await choose_runtime(ClusterSpec(name="shop", **fields))).runtime.kind == kind
 
 
-@pytest.mark.parametrize(
-    ("docker", "clusters", "hint"),
-    [
-        (None, {}, "create one: `valkey-bootstrap --nodes 6 --replicas 1`"),
-        ("/usr/bin/docker", {}, 'start Docker if "shop" runs in containers; or create one: `valkey-bootstrap --nodes'),
-        ("/usr/bin/docker", {"blog": "process"}, 'start Docker if "shop" runs in containers; existing clusters: blog'),
-    ],
-)
-async def test_a_cluster_that_is_not_found_may_be_one_of_a_stopped_engine(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, docker: str | None, clusters: dict[str, str], hint: str
-) -> None:
-    machine.clusters, machine.engine = clusters, False
-    monkeypatch.setattr(shutil, "which", lambda _: docker)
-    with pytest.raises(UsageError, match='there is no cluster "shop"') as caught:
+async def test_a_marked_cluster_is_not_missing_while_the_engine_is_stopped(machine: Machine) -> None:
+    machine.clusters, machine.engine = {"blog": "process"}, False
+    with pytest.raises(UsageError, match='there is no cluster "shop"'):
         await find_cluster_or_seeds(ClusterQuery(("shop",)))
-    assert caught.value.hint.startswith(hint)
+    mark_in_containers(resolve_state_root(None), "shop")
+    for query in (ClusterQuery(("shop",)), ClusterQuery()):
+        with pytest.raises(RuntimeUnavailable, match="the containers of shop: cannot connect to the Docker Engine"):
+            await find_cluster_or_seeds(query)
+    assert (await find_cluster_or_seeds(ClusterQuery(("blog",)))).record.name == "blog"
 
 
 @pytest.mark.parametrize(

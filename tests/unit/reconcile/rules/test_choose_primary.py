@@ -129,3 +129,57 @@ def test_a_primary_that_has_only_its_base_file_is_replaced_and_its_aof_kept(resp
     shard = ShardState("p", {}, responding, files={"p": aof(5, was_emptied=True), "r": aof(9)})
     assert choose_primary(shard) == "r"
     assert files_to_keep(shard, "r", ["p"]) == ["p"]
+
+
+def writes(numbers):
+    return b"".join(b"SET key%d x\r\n" % number for number in numbers)
+
+
+def appended(tail, written_at=5, rewritten_at=1):
+    return DataFiles(("aof",), has_data=True, tail=tail, written_at=written_at, rewritten_at=rewritten_at)
+
+
+HALF, ALL = writes(range(500)), writes(range(1000))
+INCR = b"INCR counter\r\n"
+
+
+@pytest.mark.parametrize(
+    ("of_primary", "of_replica", "has_crashed", "primary", "kept"),
+    [
+        pytest.param(appended(ALL), appended(ALL, 5.1), True, "p", [], id="equal"),
+        pytest.param(appended(ALL), appended(writes(range(990, 1000))), True, "p", [], id="the replica synced late"),
+        pytest.param(appended(ALL), appended(HALF, 9), True, "p", [], id="the replica lagged"),
+        pytest.param(appended(HALF), appended(ALL, 9), True, "r", ["p"], id="power cut"),
+        pytest.param(appended(HALF, 9), appended(ALL), False, "r", ["p"], id="the times mislead"),
+        pytest.param(appended(HALF[:-4]), appended(ALL), True, "r", ["p"], id="cut within a command"),
+        pytest.param(appended(writes([7]), 9, 8), appended(HALF), True, "p", [], id="rewritten after the replica left"),
+        pytest.param(appended(ALL * 2 + HALF), appended(ALL), False, "p", [], id="the same seed data again"),
+        pytest.param(appended(INCR * 100), appended(INCR * 200), True, "p", ["r"], id="repeated writes, crash"),
+        pytest.param(appended(INCR * 100), appended(INCR * 100), False, "p", [], id="repeated writes, shutdown"),
+        pytest.param(appended(INCR * 100), appended(INCR * 200, 9), False, "p", ["r"], id="repeated, and later"),
+        pytest.param(appended(HALF), appended(b"", 9, 9), True, "p", ["r"], id="only a full sync, crash"),
+        pytest.param(appended(HALF), appended(b"", 9, 9), False, "p", [], id="only a full sync, shutdown"),
+    ],
+)
+def test_no_longer_aof_is_overwritten(of_primary, of_replica, has_crashed, primary, kept):
+    shard = ShardState("p", {}, files={"p": of_primary, "r": of_replica}, has_crashed=has_crashed)
+    assert choose_primary(shard) == primary
+    assert files_to_keep(shard, primary, shard.files) == kept
+
+
+def test_a_replica_that_kept_running_rules_out_a_power_cut():
+    files = {"p": appended(INCR * 100), "r": appended(INCR * 100)}
+    shard = ShardState("p", {}, {"r": running_replica()}, files=files, has_crashed=True)
+    assert files_to_keep(shard, choose_primary(shard), ["p"]) == []
+
+
+def test_the_longest_of_several_aofs_wins_whatever_their_times():
+    files = {"p": appended(HALF, 9), "r": appended(writes(range(700)), 8), "s": appended(ALL, 7)}
+    assert choose_primary(ShardState("p", {}, files=files)) == "s"
+
+
+@pytest.mark.parametrize(("has_crashed", "primary"), [(False, "p"), (True, "old")])
+def test_a_former_primary_returns_only_after_a_crash_of_its_successor(has_crashed, primary):
+    files = {"p": appended(HALF), "old": appended(ALL)}
+    shard = ShardState("p", {}, files=files, former_primaries=["old"], has_crashed=has_crashed)
+    assert choose_primary(shard) == primary
