@@ -200,6 +200,8 @@ class _ClusterDeleter:
             note = f'There is no cluster "{name}": nothing to delete'
             if others:
                 note += f" ({error.cli_hint})"
+            if inventory.skipped_engine:
+                note += f"; if it is in containers, first {inventory.skipped_engine.remedy}"
             self.notes.append(note)
 
     async def _resolve_name(self, query: ClusterQuery) -> str:

@@ -10,19 +10,21 @@ from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.observe.polling import ignore_progress
 from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claims_from_views, replaced_primaries
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import Peer, PollFailure, Views, responding_servers
 from valkey_bootstrap.text import listing, short_id
 
 
-async def refuse_former_primaries(
-    ctx: ManagedContext, starting: Mapping[str, SlotClaim], running: Mapping[str, NodeView]
-) -> None:
+async def refuse_former_primaries(ctx: ManagedContext, starting: Mapping[str, SlotClaim], views: Views) -> None:
     """Raise `Conflict` if a starting node could serve slots whose newer keys are on its stopped successor."""
     cluster = ctx.deployment
     if not any(claim.epoch for claim in starting.values()):
         return
+    running = responding_servers(views)
     absent = await read_claims(cluster.runtime, cluster.name, cluster.record.with_files.difference(starting, running))
     present = [*starting.values(), *claims_from_views(running).values()]
+    # A server that rejects our credentials still tells the others of the failover.
+    rejecting = {name for name, view in views.items() if isinstance(view, PollFailure) and view.code == "login"}
+    present += [claim for name, claim in absent.items() if name in rejecting]
     elects_stale_replicas = normalize_settings(ctx.plan.spec.settings).get("cluster-replica-validity-factor") == "0"
     for name, peer in replaced_primaries(starting, absent.values()).items():
         successor = _node_name(ctx, peer)

@@ -145,8 +145,9 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     returning = [name for name, files in data.items() if files.usable or not uses_aof]
     all_claims = parse_claims({**nodes_files, **restored})
     claims = {name: claim for name, claim in all_claims.items() if name in returning}
-    running = responding_servers(await ctx.clients.only(record.running).poll_with_retries())
-    await refuse_former_primaries(ctx, all_claims, running)
+    views = await ctx.clients.only(record.running).poll_with_retries()
+    await refuse_former_primaries(ctx, all_claims, views)
+    running = responding_servers(views)
     replaced = replaced_primaries(claims_from_views(running), claims.values())
     warn_of_former_primaries(ctx, replaced)
     await bump_config_epochs(claims.values(), ctx.clients.only(running.keys() - replaced.keys()), ctx.reporter)
