@@ -97,6 +97,7 @@ class OperationContext(Generic[D]):
         dry_run: the command only runs its checks, and does not hold the lock.
         is_first_start: no server of the cluster has run before.
         all_clients: the connections to all nodes, including Sentinels. Available inside `connected`.
+        killed: the nodes that an injected `kill` kept down when the command began.
         running: the nodes that were running when the record was read, updated by the steps that start and kill nodes.
         secrets: the secret files, None until `load_secrets` is called.
     """
@@ -109,6 +110,7 @@ class OperationContext(Generic[D]):
         self.is_first_start = False
         self.all_clients = Clients({}, {})
         self.running = set(deployment.running_nodes)
+        self.killed: set[str] = set()
         self.secrets: Secrets | None = None
         self._plan: Plan | None = None
         self._site: Site | None = None
@@ -294,6 +296,7 @@ class OperationContext(Generic[D]):
         if isinstance(cluster, ManagedDeployment) and cluster.lost_address:
             admit_without_address(cluster, intent.row, self.reporter)
         self._shared.state = await read_state(cluster)
+        self.killed = {name for fault in self.stored.faults if fault.kind == "kill" for name in fault.nodes}
         self._shared.admission = admit_command(intent, self.state.pending)
         for warning in self.admission.warnings:
             self.reporter.warn(warning)

@@ -124,7 +124,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
 
 def _in_containers_error(names: Sequence[str], error: RuntimeUnavailable) -> RuntimeUnavailable:
     message = f"cannot reach the containers of {listing(names, 3)}: {error.message}"
-    return RuntimeUnavailable(message, code=error.code, hint=error.cli_hint)
+    return RuntimeUnavailable(message, code=error.code, hint="start Docker, and check that `docker version` works")
 
 
 def _explain_fallback(processes: Runtime, error: RuntimeUnavailable, *, is_temporary: bool) -> RuntimeChoice:

@@ -80,6 +80,7 @@ async def find_in_inventory(
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
         _raise_if_engine_failed(error, inventory.errors, known)
+        _mention_skipped_engine(error, inventory, query.name)
         raise
     if isinstance(chosen, RunCluster):
         return await _find_run_cluster(query, chosen)
@@ -134,6 +135,18 @@ def _raise_if_engine_failed(
         for failure in failures:
             failure.cli_hint = f"specify the cluster, for example `-c {example.name}`; or {failure.cli_hint}"
     raise_engine_error(failures)
+
+
+def _mention_skipped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
+    """Extend the hint for a missing cluster: it may belong to an engine that was skipped."""
+    if not inventory.skipped_engine or error.code != "no-such-cluster":
+        return
+    cluster = f'"{name}"' if name else "it"
+    start_engine = f"{inventory.skipped_engine.remedy} if {cluster} runs in containers"
+    if inventory.clusters:
+        error.cli_hint = f"{start_engine}; {error.cli_hint}"
+    else:
+        error.cli_hint = f"{start_engine}; or {error.cli_hint}"
 
 
 async def open_cluster_or_seeds(

@@ -60,12 +60,13 @@ async def back_up_divergent_files(
     ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]
 ) -> None:
     """Back up the data files that may contain writes the chosen primary lacks, and warn about them."""
+    shard = replace(shard, was_killed=shard.last_primary in ctx.killed)
     for name in files_to_keep(shard, primary, starting):
         location = await copy_data_files(ctx.deployment, name, shard.files[name])
         kind = "AOF" if shard.aof_enabled else "snapshot"
-        ctx.reporter.warn(
-            f"using the data from {primary}, but {name} may have other writes: its {kind} is kept as {location}"
-        )
+        is_shorter = shard.files_of(primary).continues(shard.files[name])
+        reason = f"since {name} lacks the last writes" if is_shorter else f"but {name} may have other writes"
+        ctx.reporter.warn(f"using the data from {primary}, {reason}: its {kind} is kept as {location}")
     files = shard.files_of(primary)
     loads_snapshot = primary in starting and primary not in ctx.running and files.has_data
     if persistence_disabled(shard.settings) and loads_snapshot and files.written_at:

@@ -44,7 +44,7 @@ POLICY_TABLE: Mapping[str, tuple[Policy, ...]] = {
     "reset after attach":       (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     FINISH, FINISH, FINISH, FINISH),
     "announce":                 (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
-    "restart":                  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "restart":                  (REFUSE, REFUSE, GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
     # Without arguments, `set` lists the settings. `maxmemory` also covers `maxmemory-policy`. On their own, these two
     # need no restart, and finishing a topology change may require more memory.
     "set":                      (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
@@ -80,7 +80,7 @@ POLICY_TABLE: Mapping[str, tuple[Policy, ...]] = {
     "partition":                (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "fill-memory":              (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "hold-slot":                (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
-    "heal":                     (REFUSE, REFUSE, GO,     GO,     GO,     GO,     FINISH, FINISH, FINISH, FINISH),
+    "heal":                     (REFUSE, REFUSE, GO,     GO,     REFUSE, GO,     FINISH, FINISH, FINISH, FINISH),
 }
 # fmt: on
 

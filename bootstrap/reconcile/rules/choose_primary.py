@@ -31,6 +31,7 @@ class ShardState:
         files: the data files of the servers that were inspected.
         former_primaries: the cluster nodes that still claim the slots. Their snapshots replace no other's.
         has_crashed: whether the last primary exited without a shutdown, which would have synced its AOF to disk.
+        was_killed: whether that was an injected fault, which leaves its AOF complete.
     """
 
     last_primary: str
@@ -40,6 +41,7 @@ class ShardState:
     files: Mapping[str, DataFiles] = field(default_factory=dict)
     former_primaries: Collection[str] = ()
     has_crashed: bool = False
+    was_killed: bool = False
 
     @property
     def aof_enabled(self) -> bool:
@@ -164,14 +166,14 @@ def _may_have_other_writes(shard: ShardState, name: str, primary: str, starting:
 
     # Case 1: the last primary is replaced, perhaps only because of modification times, which a copy may have changed.
     if name == shard.last_primary:
-        return name in starting
+        return name in starting and primary in {*starting, *shard.responding, *shard.unresponsive}
 
     # Case 2: the primary stays stopped, has its keys in memory, or loads all of these writes.
     has_keys_in_memory = primary in shard.unresponsive or shard.is_up_to_date(primary)
     if primary not in starting or has_keys_in_memory or own_files.covers(files):
         return False
 
-    # Case 3: it loads an AOF that a power cut may have shortened. There was none if the other server kept running.
-    kept_running = shard.is_up_to_date(name) or name in shard.unresponsive
+    # Case 3: it loads an AOF that may have lost its end. A server that kept running rules out a power cut since a kill.
+    is_complete = shard.was_killed and (shard.is_up_to_date(name) or name in shard.unresponsive)
     was_appended_later = bool(files.tail) and files.written_at > own_files.written_at + _LAG_SECONDS
-    return was_appended_later or (shard.has_crashed and not kept_running)
+    return was_appended_later or (shard.has_crashed and not is_complete)

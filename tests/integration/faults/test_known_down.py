@@ -25,7 +25,7 @@ def timeouts(monkeypatch):
         try:
             return await run_raw(self, *commands, **options)
         except Unreachable as error:
-            if error.code in ("no-answer", "no-connection") and error.cause == "other":
+            if error.code in ("no-answer", "no-connection") and error.state == "unknown":
                 errors.append(error)
             raise
 

@@ -296,7 +296,7 @@ def test_a_replica_that_moved_to_another_primary_stays_there_until_scale_moves_i
 def test_the_users_own_setting_is_restored(processes):
     own = ("--nodes", 2, "--replicas", 1, "--set", "cluster-node-timeout=7000", "--set", "repl-diskless-sync-delay=3")
     processes.ok(*own)
-    processes.ask("valkey1", "CONFIG", "SET", "cluster-node-timeout", 500)
+    processes.ask("valkey1", "CONFIG", "SET", "cluster-node-timeout", 500, "cluster-ping-interval", 100)
     processes.ok(*own)
     for port in processes.ports():
         assert (setting(port, "cluster-node-timeout"), setting(port, "repl-diskless-sync-delay")) == ("7000", "3")

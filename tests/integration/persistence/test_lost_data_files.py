@@ -114,9 +114,11 @@ async def test_a_copy_that_cannot_be_compared_is_kept_after_a_crash(rig):
     create_with_keys(rig, *without_elections(rig))
     rig.ok("stop")
     assert "warning" not in rig.stderr("start")  # the replica now has all keys in its base file
-    rig.kill()
+    rig.ok("kill", rig.node(0), "--no-wait")
+    assert "warning" not in rig.stderr("heal")
+    rig.kill(rig.node(0))
     await erase_aof(rig, 0, kept=0.5)
-    assert f"{rig.node(1)} may have other writes: its AOF is kept" in rig.stderr("start")
+    assert f"{rig.node(1)} may have other writes: its AOF is kept" in rig("start").stderr
 
 
 @pytest.mark.sampled("cluster")

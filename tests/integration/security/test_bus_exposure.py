@@ -83,7 +83,7 @@ def test_closed_data_ports_are_not_healthy_until_the_next_change(processes):
     processes.ok("--nodes", 1, "--bind", "0.0.0.0", "--generate-password")
     processes.ok("call", "CONFIG", "SET", "bind", "127.0.0.1")
     assert processes("status", "--exit-code").returncode == 7
-    assert "its data port is not opened yet" in processes.fails(6, "wait", "--timeout", 1)
+    assert "the data port is not opened yet" in processes.fails(6, "wait", "--timeout", 1)
     processes.ok("set", "timeout=5")
     processes.ok("status", "--exit-code")
 

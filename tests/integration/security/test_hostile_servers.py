@@ -18,6 +18,7 @@ from packaging.version import Version
 
 from tests.support.commands.real import Command
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.connections.base import POLL_COMMANDS
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.rules.views import PollFailure
@@ -63,9 +64,11 @@ HOSTILE_REPLIES = {
     "a letter now and then": HostileReply(LATE, b"+", b"x", 0.3),
     "endless lists in lists": HostileReply("nesting" if LIMITS_NESTING else LATE, b"", b"*1\r\n" * 10000),
     "what controls a terminal": HostileReply(
-        r"\x1b]0;title\x07\x1b[2J", b"-ERR \x1b]0;title\x07\x1b[2J\x9b31m\r\n" * 8
+        r"\x1b]0;title\x07\x1b[2J", b"-ERR \x1b]0;title\x07\x1b[2J\x9b31m\r\n" * len(POLL_COMMANDS)
     ),
-    "the same in a value": HostileReply("", b"$40\r\nserver_name:valkey\r\nvalkey_version:\x1b[2J\r\n\r\n" * 8),
+    "the same in a value": HostileReply(
+        "", b"$40\r\nserver_name:valkey\r\nvalkey_version:\x1b[2J\r\n\r\n" * len(POLL_COMMANDS)
+    ),
 }
 
 

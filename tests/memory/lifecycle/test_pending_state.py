@@ -47,7 +47,7 @@ def half_loaded(command, seed):
 # Data that is not fully loaded.
 
 
-@pytest.mark.parametrize("verb", ["start", "create", "save backup"])
+@pytest.mark.parametrize("verb", ["start", "create", "heal", "save backup"])
 def test_partly_loaded_data_is_refused(half_loaded, seed, verb, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     stderr = half_loaded.fails(4, *verb.split())

@@ -202,7 +202,7 @@ def kill_and_repeat(six: InMemoryCli, after: int, request_: Args) -> bool:
 
 @pytest.mark.parametrize(
     ("name", "after"),
-    [*(("grow", after) for after in (0, 20, 45, 58)), *(("shrink", after) for after in (0, 9, 14, 22))],
+    [*(("grow", after) for after in (0, 20, 33, 40)), *(("shrink", after) for after in (0, 5, 10, 16))],
 )
 def test_a_change_that_was_killed_while_ranges_move_is_continued(in_memory: MakeMemory, name: str, after: int) -> None:
     assert kill_and_repeat(filled(in_memory(FAKE_SERVER)), after, REQUESTS[name])
@@ -261,7 +261,7 @@ def test_scale_ends_an_interrupted_change_if_the_topology_is_right(six: InMemory
 
 
 @pytest.mark.parametrize(
-    ("name", "after"), [("grow", 1), ("grow", 20), ("grow", 47), ("shrink", 20), ("a replica", 3), ("a primary", 30)]
+    ("name", "after"), [("grow", 1), ("grow", 20), ("grow", 35), ("shrink", 14), ("a replica", 3), ("a primary", 20)]
 )
 def test_a_node_that_died_during_a_change_can_be_removed(command: InMemoryCli, name: str, after: int) -> None:
     """Every other command would first try to start it, and fail."""
@@ -554,7 +554,7 @@ def test_the_journal_of_a_killed_command_changes_nothing_once_the_settings_are_r
 ) -> None:
     cluster = external(command)
     command.fill()
-    assert command.killed_after(8, "reshard", "--to", "127.0.0.1:7002", "--count", 200, *cluster)
+    assert command.killed_after(4, "reshard", "--to", "127.0.0.1:7002", "--count", 200, *cluster)
     monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)
     # This server gets a new `run_id`, so no later journal replaces that of the killed command.
     command.servers["127.0.0.1:7001"].restarts += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -76,6 +77,24 @@ async def test_no_second_cluster_of_the_same_name_is_created_elsewhere(
 ) -> None:
     machine.clusters = {"shop": exists} if exists else {"blog": "process"}
     assert (await choose_runtime(ClusterSpec(name="shop", **fields))).runtime.kind == kind
+
+
+@pytest.mark.parametrize(
+    ("docker", "clusters", "hint"),
+    [
+        (None, {}, "create one: `valkey-bootstrap --nodes 6 --replicas 1`"),
+        ("/usr/bin/docker", {}, 'start Docker if "shop" runs in containers; or create one: `valkey-bootstrap --nodes'),
+        ("/usr/bin/docker", {"blog": "process"}, 'start Docker if "shop" runs in containers; existing clusters: blog'),
+    ],
+)
+async def test_a_cluster_that_is_not_found_may_be_one_of_a_stopped_engine(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, docker: str | None, clusters: dict[str, str], hint: str
+) -> None:
+    machine.clusters, machine.engine = clusters, False
+    monkeypatch.setattr(shutil, "which", lambda _: docker)
+    with pytest.raises(UsageError, match='there is no cluster "shop"') as caught:
+        await find_cluster_or_seeds(ClusterQuery(("shop",)))
+    assert caught.value.hint.startswith(hint)
 
 
 async def test_a_marked_cluster_is_not_missing_while_the_engine_is_stopped(machine: Machine) -> None:

@@ -128,7 +128,7 @@ def test_a_primary_with_an_empty_aof(files, responding, primary):
 def test_a_primary_that_has_only_its_base_file_is_replaced_and_its_aof_kept(responding):
     shard = ShardState("p", {}, responding, files={"p": aof(5, was_emptied=True), "r": aof(9)})
     assert choose_primary(shard) == "r"
-    assert files_to_keep(shard, "r", ["p"]) == ["p"]
+    assert files_to_keep(shard, "r", ["p", "r"]) == ["p"]
 
 
 def writes(numbers):
@@ -167,9 +167,15 @@ def test_no_longer_aof_is_overwritten(of_primary, of_replica, has_crashed, prima
     assert files_to_keep(shard, primary, shard.files) == kept
 
 
-def test_a_replica_that_kept_running_rules_out_a_power_cut():
+@pytest.mark.parametrize(("was_killed", "kept"), [(True, []), (False, ["r"])])
+def test_an_injected_kill_beside_a_running_replica_leaves_the_aof_complete(was_killed, kept):
     files = {"p": appended(INCR * 100), "r": appended(INCR * 100)}
-    shard = ShardState("p", {}, {"r": running_replica()}, files=files, has_crashed=True)
+    shard = ShardState("p", {}, {"r": running_replica()}, files=files, has_crashed=True, was_killed=was_killed)
+    assert files_to_keep(shard, choose_primary(shard), ["p"]) == kept
+
+
+def test_nothing_is_kept_for_a_start_that_is_refused():
+    shard = ShardState("p", {}, files={"p": appended(HALF), "r": appended(ALL)})
     assert files_to_keep(shard, choose_primary(shard), ["p"]) == []
 
 
