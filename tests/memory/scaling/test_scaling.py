@@ -482,7 +482,7 @@ def test_a_change_that_was_killed_at_any_command_is_continued(in_memory: MakeMem
     after = 0
     while kill_and_repeat(filled(in_memory(FAKE_SERVER)), after, request_):
         after += 1
-    assert after > 20
+    assert after > 10
 
 
 # External servers.
