@@ -33,7 +33,6 @@ from valkey_bootstrap.operations.state.leftover_overrides import find_leftovers,
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.operations.state.lost_address import admit_without_address
 from valkey_bootstrap.operations.state.policy_table import (
-    READ_ONLY_ROWS,
     SKIP_DATA_LOSS_CHECK,
     Admission,
     Intent,
@@ -402,7 +401,7 @@ async def begin_operation(
         await ctx.admit(intent)
         try:
             async with ctx.connected():
-                if not dry_run and intent.row not in READ_ONLY_ROWS:
+                if not dry_run and intent.row != "set":  # that row only lists the settings
                     await ctx.undo_leftover_overrides(ctx.running)
                 yield ctx
         except BootstrapError as error:

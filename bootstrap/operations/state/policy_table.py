@@ -105,12 +105,10 @@ EXEMPT_COMMANDS: Mapping[str, str] = {
 }
 """The commands that the table does not cover, each with the reason."""
 
-READ_ONLY_ROWS = ("set", "save")
-
 SKIP_DATA_LOSS_CHECK: Mapping[str, str] = {
     **dict.fromkeys(("reset", "reset after attach"), "deletes all keys"),
     **dict.fromkeys(("kill", "freeze", "cut", "partition"), "may lose keys, as the real fault would"),
-    **dict.fromkeys(READ_ONLY_ROWS, "changes nothing"),
+    **dict.fromkeys(("set", "save"), "changes nothing"),
     **dict.fromkeys(("set --password-file", "set --generate-password", "set --retire-old"), "changes only the login"),
     "set --sentinel-auth": "changes only the Sentinels",
     "set --keep-users": "changes only users",

@@ -7,22 +7,17 @@ from contextlib import asynccontextmanager
 
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
-from valkey_bootstrap.reconcile.config_overrides import apply_override, external_override
+from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, apply_override, external_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.node_settings import NODE_TIMEOUT, PING_INTERVAL
-from valkey_bootstrap.reconcile.rules.ping_interval import MIGRATION_NODE_TIMEOUT, SLOW_GOSSIP
+from valkey_bootstrap.reconcile.node_settings import NODE_TIMEOUT
+from valkey_bootstrap.reconcile.rules.ping_interval import MARKERS, MIGRATION_NODE_TIMEOUT
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 LARGE_BYTES = 1 << 18
 """The size at which a value may block a server for a tenth of a second. A set of small numbers is slowest."""
 
-_LONG_TIMEOUT_SETTINGS = {
-    NODE_TIMEOUT: str(MIGRATION_NODE_TIMEOUT),
-    PING_INTERVAL: str(SLOW_GOSSIP.ping),
-    "repl-diskless-sync-delay": "0",
-}
-"""Later commands use the last two to recognise settings left behind by a killed command."""
+_LONG_TIMEOUT_SETTINGS = {NODE_TIMEOUT: str(MIGRATION_NODE_TIMEOUT), **MARKERS}
 
 
 def has_large_values(data: SourceData) -> bool:
@@ -35,8 +30,10 @@ def has_large_values(data: SourceData) -> bool:
 async def without_failovers(cluster: Deployment, clients: Clients, reporter: Reporter) -> AsyncIterator[None]:
     """Raise the node timeout within the block. A server does not respond to other nodes while it loads a value."""
     responding = clients.only(responding_servers(await clients.poll()))
-    # This command moves no slot, and only restores the settings. A repeated `load` would repeat commands.
-    command = f"valkey-bootstrap rebalance --threshold 100 -c {cluster.name}"
-    override = await external_override(responding, reporter, command, lambda _: _LONG_TIMEOUT_SETTINGS)
+    override = ConfigOverride(_LONG_TIMEOUT_SETTINGS)
+    if cluster.runtime is None:
+        # This command moves no slot, and only restores the settings. A repeated `load` would repeat commands.
+        command = f"valkey-bootstrap rebalance --threshold 100 -c {cluster.name}"
+        override = await external_override(responding, reporter, command, lambda _: _LONG_TIMEOUT_SETTINGS)
     async with apply_override(override, responding, reporter):
         yield

@@ -26,10 +26,11 @@ from valkey_bootstrap.operations.observe.status import not_healthy_error
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
-from valkey_bootstrap.reconcile.config_overrides import apply_override, external_override, read_journals
+from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, apply_override, external_override, read_journals
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
+from valkey_bootstrap.reconcile.rules.ping_interval import MARKERS
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, parse_info, responding_servers
 from valkey_bootstrap.text import listing, plural
 
@@ -178,6 +179,13 @@ async def refuse_moved_slots(cluster: Deployment, clients: Clients, before: Mapp
         )
 
 
+async def _immediate_sync_override(cluster: Deployment, primaries: Clients, reporter: Reporter) -> ConfigOverride:
+    if cluster.runtime:
+        return ConfigOverride({key: value for key, value in MARKERS.items() if key in cluster.configured})
+    command = f"valkey-bootstrap save FOLDER -c {cluster.name}"
+    return await external_override(primaries, reporter, command, lambda _: {"repl-diskless-sync-delay": "0"})
+
+
 async def save(
     deployment: Deployment, directory: Path, reporter: Reporter, *, same_moment: bool, timeout: float
 ) -> Saved:
@@ -187,16 +195,13 @@ async def save(
         cluster = ctx.deployment
         owners = await slot_owners(cluster, clients)
         paths = {name: _snapshot_path(name, directory) for name in owners}
-        command = f"valkey-bootstrap save FOLDER -c {cluster.name}"
         with ExitStack() as stack:
             primaries = clients.only(owners)
             # This raises an error if another `save` of these servers is in progress.
             await read_journals(primaries)
             await in_thread(_clear_killed_save, directory, clients.names)
             files = await in_thread(_open_part_files, directory, paths, stack)
-            override = await external_override(
-                primaries, reporter, command, lambda _: {"repl-diskless-sync-delay": "0"}
-            )
+            override = await _immediate_sync_override(cluster, primaries, reporter)
             total = plural(len(owners), "primary", "primaries")
             with reporter.phase("save", f"Saving {total}", f"Saved {total}") as phase:
                 async with apply_override(override, primaries, reporter):

@@ -67,6 +67,9 @@ TIMEOUTS = (500, 1000, 2000, 4000, 5000, 8000, 15000)
 MIGRATION_NODE_TIMEOUT = 60000
 """The node timeout in milliseconds during key-by-key migration: a server blocks while it sends a large value."""
 
+MARKERS: Mapping[str, str] = {"cluster-ping-interval": str(SLOW_GOSSIP.ping), "repl-diskless-sync-delay": "0"}
+"""The settings by which later commands recognise an override, with values that suit any cluster."""
+
 _TEMPORARY_VALUES: Mapping[str, frozenset[str]] = {
     # Every temporary value that this tool sets. They identify the overrides that an interrupted command left behind.
     "cluster-node-timeout": frozenset(map(str, (*TIMEOUTS, MIGRATION_NODE_TIMEOUT))),
@@ -92,10 +95,10 @@ def leftover_overrides(values: Mapping[str, str], originals: Mapping[str, str]) 
 def confirmed_leftovers(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
     """Return `leftover_overrides`, without those that a user probably chose.
 
-    Every override but that of `bind` also sets the ping interval or, on servers that have none, the sync delay.
+    Every override but that of `bind` also sets the first of the `MARKERS` that its server has.
     """
     leftovers = leftover_overrides(values, originals)
-    marker = next((key for key in ("cluster-ping-interval", "repl-diskless-sync-delay") if key in values), None)
+    marker = next((key for key in MARKERS if key in values), None)
     if marker is None or values[marker] in _TEMPORARY_VALUES[marker]:
         return leftovers
     return {key: value for key, value in leftovers.items() if key == "bind"}

@@ -184,6 +184,28 @@ def test_a_save_during_a_move_has_every_key_once(processes, tmp_path):
         assert copy.kept()
 
 
+@pytest.mark.parametrize(
+    ("mode", "version"), [("cluster", "valkey-9.1"), ("cluster", "redis-7.0"), ("standalone", "valkey-9.1")]
+)
+def test_the_next_command_restores_the_settings_of_a_killed_save(mode, version, tmp_path):
+    with open_rig("process", tmp_path / "state", version, mode) as rig:
+        rig.ok("--nodes", 1)
+        (port,) = rig.ports()
+        before = ask(port, "CONFIG", "GET", "repl-diskless-sync-delay")
+        ask(port, "SET", "key", 1)
+        ask(port, "CONFIG", "SET", "rdb-key-save-delay", 2_000_000)
+        rig.disturbed("save", tmp_path / "saved", when=is_waiting_for_snapshots, then=lambda process: process.kill())
+        ask(port, "CONFIG", "SET", "rdb-key-save-delay", 0)
+        rig.ok("heal")
+        assert ask(port, "CONFIG", "GET", "repl-diskless-sync-delay") == before
+        assert rig.json("set")["by_hand"] == {}
+        rig.assert_well()
+
+
+def is_waiting_for_snapshots(event):
+    return (event["event"], event.get("phase")) == ("phase.progressed", "save")
+
+
 def test_a_killed_save_can_be_repeated_but_other_files_stay(processes, tmp_path):
     processes.ok("--nodes", 1)
     directory = tmp_path / "saved"
