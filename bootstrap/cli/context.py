@@ -185,14 +185,12 @@ class ClusterCliContext(CliContext):
         self._warn_on_other_cluster = True
         return self.run_on_cluster(work)
 
-    def run_on_cluster(
-        self, work: Callable[[Cluster], Awaitable[T]], *, every_seed: bool = False, abort_hint: str = ""
-    ) -> T:
-        """Find the cluster, and run `work` with its handle. See `discover` for `every_seed`."""
+    def run_on_cluster(self, work: Callable[[Cluster], Awaitable[T]], *, abort_hint: str = "") -> T:
+        """Find the cluster, and run `work` with its handle."""
         from valkey_bootstrap.api import Cluster
 
         async def find_and_run() -> T:
-            return await work(Cluster(await self.find_deployment(every_seed=every_seed)))
+            return await work(Cluster(await self.find_deployment()))
 
         return self.run(find_and_run, abort_hint=abort_hint)
 

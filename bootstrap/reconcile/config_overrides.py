@@ -208,15 +208,6 @@ async def apply_override(
 
 
 @asynccontextmanager
-async def apply_migration_override(
-    override: ConfigOverride, clients: Clients, reporter: Reporter, views: Views
-) -> AsyncIterator[None]:
-    """Combine `apply_override` and `extended_timeout`, for a block that finishes interrupted migrations."""
-    async with apply_override(override, clients, reporter) as applied, extended_timeout(applied, clients, views):
-        yield
-
-
-@asynccontextmanager
 async def extended_timeout(override: ConfigOverride, clients: Clients, views: Views) -> AsyncIterator[None]:
     """Raise the node timeout within the block, so that key-by-key migration gets no node flagged as failing.
 

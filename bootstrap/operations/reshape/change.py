@@ -49,7 +49,7 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
-from valkey_bootstrap.reconcile.config_overrides import apply_migration_override, apply_override
+from valkey_bootstrap.reconcile.config_overrides import apply_override, extended_timeout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.migration.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
@@ -257,7 +257,8 @@ async def _stabilize(
     async with AsyncExitStack() as stack:
         if has_open_slots:
             override = await servers.config_override(responding)
-            await stack.enter_async_context(apply_migration_override(override, responding, reporter, views))
+            applied = await stack.enter_async_context(apply_override(override, responding, reporter))
+            await stack.enter_async_context(extended_timeout(applied, responding, views))
         while await finish_pending_moves(
             inputs.cluster,
             clients,

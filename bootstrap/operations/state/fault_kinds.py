@@ -11,7 +11,7 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import ManagedDeployment, find_frozen_nodes
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
 from valkey_bootstrap.reconcile.rules.pending_state import Condition
@@ -129,7 +129,7 @@ class Freeze(FaultKind):
 
     async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
-        frozen = await find_frozen_nodes(self.cluster.name, self.cluster.runtime)
+        frozen = await self.cluster.find_frozen_nodes()
         return [name for name in running if name not in frozen]
 
     async def undo(self, fault: InjectedFault) -> None:

@@ -19,8 +19,8 @@ from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.reconcile.config_overrides import (
     ConfigOverride,
     OverrideFactory,
-    apply_migration_override,
     apply_override,
+    extended_timeout,
     external_override,
     formation_settings,
     live_change_settings,
@@ -114,7 +114,7 @@ async def _finish_migrations(ctx: OperationContext[D], views: Views, command: st
     await check_writes(ctx, views)  # a migration writes keys
     with reporter.phase("settle", "Finishing interrupted migrations", "Finished interrupted migrations") as phase:
         override = await _config_override(ctx, command, live_change_settings)
-        async with apply_migration_override(override, clients, reporter, views):
+        async with apply_override(override, clients, reporter) as applied, extended_timeout(applied, clients, views):
             while check_converged(views).issues_of("open"):
                 if not await finish_pending_moves(cluster, clients, views, phase, timeout=ctx.timeout):
                     break

@@ -45,7 +45,6 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.quoting import quote_arg
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, NODES_FILE, OVERRIDE_HEADING, aof_enabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import find_frozen_nodes
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.data_files import DataFiles
@@ -75,7 +74,9 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     primaries_first = (*plan.primaries, *plan.replicas)
     stopped = [node.name for node in primaries_first if node.name in names and node.name not in record.running]
     if not ctx.is_first_start:
-        await _resume_paused(runtime, plan.name, names)
+        frozen = await ctx.deployment.find_frozen_nodes()
+        for name in sorted(frozen.intersection(names)):
+            await runtime.control(plan.name, name, "resume")
         await await_listening(ctx, [name for name in record.running if name in names])
         await raise_if_not_restored(ctx, await ctx.undo_leftover_overrides(record.running.intersection(names)))
     if not stopped:
@@ -110,12 +111,6 @@ async def _check_primary_ports(plan: Plan, runtime: Runtime, record: Record, sta
     bus_ports = {node.addresses.bus_port for node in plan.nodes if node.port in taken}
     if any(claim.primary_bus_port in bus_ports for claim in claims.values()):
         raise taken_ports_error(taken, "a replica")
-
-
-async def _resume_paused(runtime: Runtime, cluster: str, names: Collection[str]) -> None:
-    frozen = await find_frozen_nodes(cluster, runtime)
-    for name in sorted(frozen.intersection(names)):
-        await runtime.control(cluster, name, "resume")
 
 
 class _StartOrder(NamedTuple):

@@ -15,7 +15,6 @@ from valkey_bootstrap.operations.drivers.replication.primary_file import load_pr
 from valkey_bootstrap.operations.drivers.replication.sentinels import restart_sentinels
 from valkey_bootstrap.operations.drivers.replication.start import start_replication
 from valkey_bootstrap.operations.drivers.replication.stop import stop_replication
-from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, ignore_progress
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
@@ -77,7 +76,7 @@ class ReplicationDriver(ModeDriver):
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         monitored = not ctx.running.isdisjoint(ctx.deployment.sentinels)
-        await record_current_primary(ctx.deployment, await frozen_nodes(ctx.deployment), monitored=monitored)
+        await record_current_primary(ctx.deployment, await ctx.deployment.find_frozen_nodes(), monitored=monitored)
 
     async def promote_successors(
         self, ctx: ManagedContext, targets: FaultTargets, on_progress: ProgressCallback

@@ -10,7 +10,6 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.launch_with_roles import check_target_ports, launch_nodes
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
-from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.state.lost_address import require_host_address
@@ -140,7 +139,7 @@ async def restart_sentinels(ctx: ManagedContext) -> None:
     if not running:
         return
     with ctx.reporter.phase("sentinels", "Restarting the Sentinels", "Updated Sentinel credentials") as phase:
-        names = running - await frozen_nodes(ctx.deployment)
+        names = running - await ctx.deployment.find_frozen_nodes()
         await ctx.load_secrets()
 
         async def restart() -> None:

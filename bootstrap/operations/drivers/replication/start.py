@@ -31,7 +31,7 @@ from valkey_bootstrap.operations.drivers.replication.sentinels import (
     require_sentinel_permissions,
     start_sentinels,
 )
-from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes, unfreeze_servers
+from valkey_bootstrap.operations.drivers.replication.unfreeze import unfreeze_servers
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
 from valkey_bootstrap.operations.nodes.file_recovery import (
     back_up_divergent_files,
@@ -60,7 +60,7 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
         The number of nodes that were started, restarted, unfrozen or assigned a different role.
     """
     cluster = ctx.deployment
-    frozen = await frozen_nodes(cluster)
+    frozen = await cluster.find_frozen_nodes()
     stopped = [node for node in ctx.plan.nodes if node.name in names and node.name not in ctx.running]
     if any(node.sentinel for node in stopped):
         await check_target_ports(ctx, cluster.names, "the Sentinels")

@@ -8,7 +8,7 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.primary_file import record_current_primary
-from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes, unfreeze_servers
+from valkey_bootstrap.operations.drivers.replication.unfreeze import unfreeze_servers
 from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
     """Stop running nodes of a deployment whose record was just read."""
     cluster = ctx.deployment
-    frozen = await frozen_nodes(cluster)
+    frozen = await cluster.find_frozen_nodes()
     # A Sentinel has nothing to save, and a frozen one must not act on stale state.
     sentinels = [name for name in running if name in cluster.sentinels]
     await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "kill") for name in sentinels)

@@ -1,11 +1,11 @@
-"""Finds frozen nodes, and unfreezes them without letting a former primary accept a write."""
+"""Unfreezes servers without letting a former primary accept a write."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, replicaof_lines
-from valkey_bootstrap.reconcile.deployment import ManagedDeployment, find_frozen_nodes
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 
 async def unfreeze_servers(cluster: ManagedDeployment, frozen: Iterable[str], primary: str) -> list[str]:
@@ -23,9 +23,3 @@ async def unfreeze_servers(cluster: ManagedDeployment, frozen: Iterable[str], pr
             await cluster.runtime.control(cluster.name, name, "kill")
             killed.append(name)
     return killed
-
-
-async def frozen_nodes(cluster: ManagedDeployment) -> set[str]:
-    if not cluster.record.running:
-        return set()
-    return set(await find_frozen_nodes(cluster.name, cluster.runtime))
