@@ -51,7 +51,7 @@ async def with_data_files(
         cluster.runtime, cluster.record, [name for name in members if name not in shard.files]
     )
     files = {**shard.files, **inspected}
-    has_rivals = shard.aof_enabled and last in starting and len(files) > 1
+    has_rivals = shard.aof_enabled and last not in shard.responding and len(files) > 1
     log = await cluster.runtime.logs(cluster.name, last, tail=1) if has_rivals else ""
     return replace(shard, files=files, has_crashed=bool(log) and _SHUTDOWN_LINE not in log)
 

@@ -166,7 +166,8 @@ def _may_have_other_writes(shard: ShardState, name: str, primary: str, starting:
 
     # Case 1: the last primary is replaced, perhaps only because of modification times, which a copy may have changed.
     if name == shard.last_primary:
-        return name in starting and primary in {*starting, *shard.responding, *shard.unresponsive}
+        is_refused = name in starting and primary not in {*starting, *shard.responding, *shard.unresponsive}
+        return not is_refused
 
     # Case 2: the primary stays stopped, has its keys in memory, or loads all of these writes.
     has_keys_in_memory = primary in shard.unresponsive or shard.is_up_to_date(primary)

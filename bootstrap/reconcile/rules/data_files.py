@@ -1,7 +1,7 @@
 """Decides what a server's data files hold, and which of two AOFs has the later writes.
 
-An AOF has no replication offset. But a primary and its replicas append the same commands in the same order, so the end
-of one AOF can be looked up in another.
+An AOF has no replication offset. But a primary and its replicas append the same commands in the same order, so the
+writes of one AOF can be looked up in another.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from valkey_bootstrap.data.rdb_format import parse_rdb_version
 from valkey_bootstrap.data.rdb_header import RdbHeader, parse_rdb_header
 
 TAIL_BYTES = 16 << 20
-"""How much of an AOF's end is searched for the last writes of another one."""
+"""How much of an AOF's end is compared with another."""
 
-_LAST_WRITES_BYTES = 1024
+_FIRST_WRITES_BYTES = 1024
 
 _FIRST_SELECT = re.compile(rb"\A\*2\r\n\$6\r\nSELECT\r\n\$\d+\r\n\d+\r\n")
 """A server begins each incremental file with this command, which other servers do not have at that position."""
@@ -36,6 +36,7 @@ class DataFiles:
         written_at: when their remaining content was last written, as a Unix timestamp.
         rewritten_at: when the AOF's base file was written. A server syncs that file to disk.
         tail: the last commands that were appended to the AOF since then.
+        has_earlier_data: whether the AOF has data before its tail, which cannot be compared.
         was_emptied: whether the AOF's last file is empty, and may have had writes that a power cut has erased.
     """
 
@@ -47,6 +48,7 @@ class DataFiles:
     written_at: float = 0.0
     rewritten_at: float = 0.0
     tail: bytes = field(default=b"", repr=False)
+    has_earlier_data: bool = False
     was_emptied: bool = False
 
     @property
@@ -61,23 +63,37 @@ class DataFiles:
     def intact(self) -> bool:
         return self.usable and not self.was_emptied
 
-    @property
-    def last_writes(self) -> bytes:
-        return self.tail[-_LAST_WRITES_BYTES:]
-
     def continues(self, other: DataFiles) -> bool:
         """Return whether this AOF has the last writes of the other, followed by writes that the other lacks."""
-        has_more = other.last_writes in self.tail and not self.tail.endswith(other.last_writes)
-        return has_more and self.last_writes not in other.tail and self.written_at > other.rewritten_at
+        return (_count_extra_bytes(self, other) or 0) > 0 and self.written_at > other.rewritten_at
 
     def covers(self, other: DataFiles) -> bool:
-        """Return whether this AOF provably has all writes of the other. Writes that repeat prove nothing."""
-        position = self.tail.find(other.last_writes)
-        return 0 <= position == self.tail.rfind(other.last_writes) or other.written_at < self.rewritten_at
+        """Return whether this AOF has all writes of the other. An earlier write that looks the same proves nothing."""
+        has_everything = not other.has_earlier_data and other.tail in self.tail
+        return has_everything or other.written_at < self.rewritten_at or _count_extra_bytes(self, other) == 0
 
     def is_ahead_of(self, other: DataFiles) -> bool:
         """Return whether this AOF has later writes than the other: by their content, or else by their times."""
         return self.continues(other) or (self.written_at > other.written_at and not other.continues(self))
+
+
+def _count_extra_bytes(files: DataFiles, other: DataFiles) -> int | None:
+    """Return how far one AOF continues beyond the other's end. None unless their tails overlap in exactly one way."""
+    starts = {*_find_starts(files, within=other), *(-start for start in _find_starts(other, within=files))}
+    return starts.pop() + len(files.tail) - len(other.tail) if len(starts) == 1 else None
+
+
+def _find_starts(files: DataFiles, within: DataFiles) -> list[int]:
+    """Return where the tail of `files` begins in that of `within`, if that is certain and they agree from there on."""
+    first_writes = files.tail[:_FIRST_WRITES_BYTES]
+    start = within.tail.find(first_writes)
+    has_same_beginning = start == 0 and not (files.has_earlier_data or within.has_earlier_data)
+    is_repeated = within.tail.find(first_writes, start + 1) >= 0 and not has_same_beginning
+    # A whole tail begins at its rewrite.
+    began_earlier = len(files.tail) < TAIL_BYTES and files.rewritten_at < within.rewritten_at
+    if not first_writes or start < 0 or is_repeated or (start > 0 and began_earlier):
+        return []
+    return [start] if files.tail.startswith(within.tail[start : start + len(files.tail)]) else []
 
 
 class AofManifest(NamedTuple):
@@ -117,16 +133,18 @@ def describe_aof(facts: AofFacts) -> DataFiles:
     if manifest.incremental and not files.written_at:
         return replace(files, corruption=f"{last} is missing")
 
-    # Case 2: the last file has content.
+    # Case 2: the last file has content. A power cut may have left zeros in place of its end.
+    tails = [tail.rstrip(b"\0") for tail in facts.tails]
     header = parse_rdb_header(facts.base_prefix)
     has_base_data = header.has_data if header else bool(facts.base_prefix)
     files = replace(
         files,
-        has_data=has_base_data or any(facts.tails),
+        has_data=has_base_data or any(tails),
         rewritten_at=facts.changed_at.get(manifest.base, 0.0),
-        tail=b"".join(_FIRST_SELECT.sub(b"", tail) for tail in facts.tails),
+        tail=b"".join(_FIRST_SELECT.sub(b"", tail) for tail in tails),
+        has_earlier_data=has_base_data or any(len(tail) == TAIL_BYTES for tail in facts.tails),
     )
-    if not facts.tails or facts.tails[-1]:
+    if not tails or tails[-1]:
         return files
 
     # Case 3: it has always been empty. A server creates it before it writes the manifest, so a later change means that

@@ -33,14 +33,14 @@ def aof_directory(rig, index):
     return rig.directory / rig.node(index) / "appendonlydir"
 
 
-async def erase_aof(rig, index, kept=0.0):
+async def erase_aof(rig, index, kept=0.0, padding=b""):
     """Shorten the file to which a server appends its writes, as a power cut can. `kept` is the share that stays."""
     runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
     manifest = await runtime.read(rig.name, rig.node(index), aof_manifest_path({}))
     [file] = re.findall(r"file (\S+) seq \d+ type i", manifest.decode())
     path = f"appendonlydir/{file}"
     content = await runtime.read(rig.name, rig.node(index), path)
-    await runtime.put(rig.name, rig.node(index), {path: content[: int(len(content) * kept)]})
+    await runtime.put(rig.name, rig.node(index), {path: content[: int(len(content) * kept)] + padding})
 
 
 def without_elections(rig):
@@ -106,6 +106,32 @@ async def test_a_replica_replaces_a_primary_with_a_shorter_aof(rig, replica):
     await erase_aof(rig, 0, kept=0.5)
     assert f"over from {rig.node(0)}" in rig.stderr("start")
     assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+async def test_a_replica_replaces_a_primary_whose_aof_ends_with_zeros(processes):
+    create_with_keys(processes)
+    processes.kill()
+    await erase_aof(processes, 0, kept=0.5, padding=bytes(4096))
+    assert f"{processes.node(0)} lacks the last writes" in processes.stderr("start")
+    assert_no_key_is_lost(processes)
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+async def test_the_aof_of_a_replaced_primary_is_kept_if_its_replica_starts_alone(processes):
+    rig = processes
+    create_with_keys(rig)
+    rewrite_aof(rig.ports()[0])
+    rig.ok("cli", "SET", "last", "1")
+    rig.await_replicas()
+    rig.kill()
+    await erase_aof(rig, 0)
+    await erase_aof(rig, 1, kept=0.5)
+    rig("start", "--node", 1, "--timeout", 3)
+    rig.ok("start")
+    assert len(list((rig.directory / rig.node(0)).glob("kept-*/*.base.rdb"))) == 1
 
 
 @pytest.mark.sampled("process-standalone")
@@ -212,10 +238,14 @@ def test_a_stale_replica_does_not_undo_flushall(rig, replica):
     rewrite_aof(port)
     rig.ok("kill", rig.node(0), "--no-wait")
     # With Sentinels, `start` refuses a stale replica.
-    if replica == "restarted" and rig.mode != "sentinel":
+    is_restarted = replica == "restarted" and rig.mode != "sentinel"
+    if is_restarted:
         rig("start", "--node", 1, "--timeout", 3)
         rewrite_aof(replica_port)
-    assert "warning" not in rig.stderr("start")
+    # That rewrite looks like a full sync, whose keys the primary may have lost in its crash.
+    warnings = re.findall(r"warning: (.*?):", rig.stderr("start"))
+    kept = f"using the data from {rig.node(0)}, but {rig.node(1)} may have other writes"
+    assert warnings == ([kept] if is_restarted else [])
     assert [ask(port, "DBSIZE") for port in rig.ports()] == [0, 0]
 
 

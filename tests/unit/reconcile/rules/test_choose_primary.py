@@ -136,27 +136,42 @@ def writes(numbers):
 
 
 def appended(tail, written_at=5, rewritten_at=1):
-    return DataFiles(("aof",), has_data=True, tail=tail, written_at=written_at, rewritten_at=rewritten_at)
+    """Describe an AOF. Its base file has keys if it is newer than that of the first start."""
+    times = {"written_at": written_at, "rewritten_at": rewritten_at}
+    return DataFiles(("aof",), has_data=True, tail=tail, has_earlier_data=rewritten_at > 1, **times)
+
+
+def rewritten(tail, written_at=5):
+    return appended(tail, written_at, rewritten_at=3)
 
 
 HALF, ALL = writes(range(500)), writes(range(1000))
+LAST = writes(range(900, 1000))
 INCR = b"INCR counter\r\n"
+LARGE = b"SET large %b\r\n" % HALF.hex().encode()
 
 
 @pytest.mark.parametrize(
     ("of_primary", "of_replica", "has_crashed", "primary", "kept"),
     [
         pytest.param(appended(ALL), appended(ALL, 5.1), True, "p", [], id="equal"),
-        pytest.param(appended(ALL), appended(writes(range(990, 1000))), True, "p", [], id="the replica synced late"),
+        pytest.param(appended(ALL), rewritten(writes(range(990, 1000))), True, "p", [], id="the replica synced late"),
         pytest.param(appended(ALL), appended(HALF, 9), True, "p", [], id="the replica lagged"),
         pytest.param(appended(HALF), appended(ALL, 9), True, "r", ["p"], id="power cut"),
         pytest.param(appended(HALF, 9), appended(ALL), False, "r", ["p"], id="the times mislead"),
         pytest.param(appended(HALF[:-4]), appended(ALL), True, "r", ["p"], id="cut within a command"),
         pytest.param(appended(writes([7]), 9, 8), appended(HALF), True, "p", [], id="rewritten after the replica left"),
         pytest.param(appended(ALL * 2 + HALF), appended(ALL), False, "p", [], id="the same seed data again"),
-        pytest.param(appended(INCR * 100), appended(INCR * 200), True, "p", ["r"], id="repeated writes, crash"),
-        pytest.param(appended(INCR * 100), appended(INCR * 100), False, "p", [], id="repeated writes, shutdown"),
-        pytest.param(appended(INCR * 100), appended(INCR * 200, 9), False, "p", ["r"], id="repeated, and later"),
+        pytest.param(appended(HALF), rewritten(writes(range(300, 1000))), True, "r", ["p"], id="the replica rewrote"),
+        pytest.param(rewritten(writes(range(300, 500))), appended(ALL), True, "r", ["p"], id="the primary rewrote"),
+        pytest.param(appended(INCR * 100), appended(INCR * 200), True, "r", ["p"], id="repeated from the start"),
+        pytest.param(appended(INCR * 200), rewritten(INCR * 100), True, "p", ["r"], id="repeated writes, crash"),
+        pytest.param(appended(INCR * 200), rewritten(INCR * 100), False, "p", [], id="repeated writes, shutdown"),
+        pytest.param(appended(INCR * 200), rewritten(INCR * 100, 9), False, "p", ["r"], id="repeated, and later"),
+        pytest.param(appended(LARGE + HALF), rewritten(LAST + LARGE), True, "p", ["r"], id="it ends as p began"),
+        pytest.param(appended(LARGE), rewritten(LAST + LARGE), True, "p", ["r"], id="it ends as p does"),
+        pytest.param(appended(INCR + HALF), rewritten(INCR), True, "p", ["r"], id="its only write is a repetition"),
+        pytest.param(rewritten(LAST + LARGE), appended(LARGE + HALF), True, "p", ["r"], id="p ends as it began"),
         pytest.param(appended(HALF), appended(b"", 9, 9), True, "p", ["r"], id="only a full sync, crash"),
         pytest.param(appended(HALF), appended(b"", 9, 9), False, "p", [], id="only a full sync, shutdown"),
     ],
@@ -169,7 +184,7 @@ def test_no_longer_aof_is_overwritten(of_primary, of_replica, has_crashed, prima
 
 @pytest.mark.parametrize(("was_killed", "kept"), [(True, []), (False, ["r"])])
 def test_an_injected_kill_beside_a_running_replica_leaves_the_aof_complete(was_killed, kept):
-    files = {"p": appended(INCR * 100), "r": appended(INCR * 100)}
+    files = {"p": appended(INCR * 200), "r": rewritten(INCR * 100)}
     shard = ShardState("p", {}, {"r": running_replica()}, files=files, has_crashed=True, was_killed=was_killed)
     assert files_to_keep(shard, choose_primary(shard), ["p"]) == kept
 
@@ -177,6 +192,18 @@ def test_an_injected_kill_beside_a_running_replica_leaves_the_aof_complete(was_k
 def test_nothing_is_kept_for_a_start_that_is_refused():
     shard = ShardState("p", {}, files={"p": appended(HALF), "r": appended(ALL)})
     assert files_to_keep(shard, choose_primary(shard), ["p"]) == []
+
+
+def test_a_replaced_primary_is_kept_also_if_it_starts_later():
+    shard = ShardState("p", {}, files={"p": aof(5, was_emptied=True), "r": aof(9)})
+    assert files_to_keep(shard, choose_primary(shard), ["r"]) == ["p"]
+
+
+def test_tails_of_long_aofs_are_compared_whatever_their_rewrites(monkeypatch):
+    size = len(HALF)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.data_files.TAIL_BYTES", size)
+    files = {"p": appended(ALL[-size - 999 : -999], rewritten_at=4), "r": rewritten(ALL[-size:])}
+    assert choose_primary(ShardState("p", {}, files=files)) == "r"
 
 
 def test_the_longest_of_several_aofs_wins_whatever_their_times():

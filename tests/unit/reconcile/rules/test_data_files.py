@@ -21,6 +21,7 @@ def describe(base, tail, *, appended_at=2.0, is_rewritten=False):
         pytest.param(describe(BASE_WITH_KEYS, b""), True, False, 2, id="no write since a rewrite"),
         pytest.param(describe(EMPTY_BASE, b"", is_rewritten=True), False, False, 2, id="flushed and rewritten"),
         pytest.param(describe(BASE_WITH_KEYS, b"", appended_at=9), True, True, 1, id="emptied"),
+        pytest.param(describe(BASE_WITH_KEYS, bytes(9), appended_at=9), True, True, 1, id="only zeros"),
         pytest.param(describe(EMPTY_BASE, b""), False, True, 1, id="never written, or emptied with its time"),
     ],
 )
@@ -32,6 +33,10 @@ def test_a_usable_aof(files, has_data, was_emptied, written_at):
 def test_missing_files_are_corruption():
     assert describe(b"", b"x").corruption == "base.rdb is empty or missing"
     assert describe(EMPTY_BASE, b"", appended_at=0).corruption == "incr is missing"
+
+
+def test_zeros_at_the_end_are_no_writes():
+    assert describe(EMPTY_BASE, b"\0x\0\0").tail == b"\0x"
 
 
 def test_only_the_select_that_begins_a_file_is_ignored():
