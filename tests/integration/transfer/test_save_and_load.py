@@ -114,7 +114,7 @@ def test_a_killed_creation_continues_and_keys_that_exist_stay(standalone, proces
     assert ask(port, "DBSIZE") == 10
     assert "not fully loaded" in processes.json("status")["unfinished"]
     with processes.start("wait", "--progress", "json") as waiting:
-        read_stderr_until(waiting, "not fully loaded")
+        read_stderr_until(waiting, "seed data is missing")
         waiting.send_signal(signal.SIGKILL)
     processes.ok(*create)
     processes.assert_well()
