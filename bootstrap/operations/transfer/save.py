@@ -182,7 +182,7 @@ async def refuse_moved_slots(cluster: Deployment, clients: Clients, before: Mapp
 async def _immediate_sync_override(cluster: Deployment, primaries: Clients, reporter: Reporter) -> ConfigOverride:
     if cluster.runtime:
         return ConfigOverride({key: value for key, value in MARKERS.items() if key in cluster.configured})
-    command = f"valkey-bootstrap save FOLDER -c {cluster.name}"
+    command = f"valkey-bootstrap save DIR -c {cluster.name}"
     return await external_override(primaries, reporter, command, lambda _: {"repl-diskless-sync-delay": "0"})
 
 
