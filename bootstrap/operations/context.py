@@ -295,7 +295,7 @@ class OperationContext(Generic[D]):
         if isinstance(cluster, ManagedDeployment) and cluster.lost_address:
             admit_without_address(cluster, intent.row, self.reporter)
         self._shared.state = await read_state(cluster)
-        self.killed = {name for fault in self.stored.faults if fault.kind == "kill" for name in fault.nodes}
+        self.killed = self.stored.killed_nodes
         self._shared.admission = admit_command(intent, self.state.pending)
         for warning in self.admission.warnings:
             self.reporter.warn(warning)

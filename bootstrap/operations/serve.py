@@ -299,5 +299,4 @@ async def _running_record(name: str, runtime: Runtime) -> Record:
 
 
 def _awaits_heal(record: Record) -> bool:
-    killed = {name for fault in record.state.faults if fault.kind == "kill" for name in fault.nodes}
-    return all(node.name in killed for node in record.nodes)
+    return record.state.killed_nodes.issuperset(node.name for node in record.nodes)
