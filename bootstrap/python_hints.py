@@ -12,6 +12,7 @@ _PHRASES = {
     "--user and --password-file": "login=Credentials(password, user)",
     "--from-password-file and --from-user": "from_login= (in `load`: login=)",
     "--tls-ca FILE --tls-cert FILE --tls-key FILE": "certificates=Certificates(ca, certificate, key)",
+    "--tls-cert, --tls-key and --tls-ca": "certificates=Certificates(ca, certificate, key)",
     "uses TLS, add --tls": "uses TLS, add login=Credentials(tls=True)",
     "--slots 0-99": "slots=range(100)",
 }

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.cli.progress import show_note, show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import read_text
 from valkey_bootstrap.config.password_file import PasswordLine, read_password_file
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
 _PASSWORD_OPTIONAL = "VALKEY_BOOTSTRAP_PASSWORD_OPTIONAL"  # noqa: S105 -- a name that the Dockerfile sets
+_LOGIN_VARIABLES = (PASSWORD_VARIABLE, f"{PASSWORD_VARIABLE}_FILE", "VALKEY_BOOTSTRAP_ACL_FILE")
 _PASSWORD_FILE_ERROR = "valkey_bootstrap.password_file_error"  # noqa: S105 -- a key in `click.Context.meta`
 
 
@@ -50,6 +51,9 @@ def read_spec(
         values.update(config.fields)
         for message in config.warnings:
             show_warning(output, message)
+        if config.skipped:
+            skipped = ", ".join(config.skipped)
+            show_note(output, f"ignoring the settings in {config.label} that valkey-bootstrap manages: {skipped}")
     file_values = dict(values)
     overrides = {name: value for name, value in flags.items() if name in INPUT_FIELDS and value not in (None, ())}
     values |= overrides
@@ -75,6 +79,8 @@ def read_spec(
         raise SpecError([*problems, *error.problems]) from None
     if problems:
         raise SpecError(problems)
+    if config is not None and not spec.tls:
+        config.refuse_if_required("TLS", "pass --tls")
     return spec, frozenset(values)
 
 
@@ -130,8 +136,10 @@ def pop_login(flags: dict[str, Any]) -> Login:
     if generate is None:
         generate = password is None and config is not None and config.generates_password
     login = Login(password, generate, acl, file_error=line.error if line else None)
+    if config is not None and acl is None:
+        config.refuse_if_required("ACL file", "pass that file with --acl-file")
     if config is not None and not _is_protected(login):
-        config.refuse_ignored_password("pass --password-file or --generate-password")
+        config.refuse_if_required("password", "pass --password-file or --generate-password")
     return login
 
 
@@ -144,9 +152,17 @@ def _is_protected(login: Login) -> bool:
 
 def image_defaults(login: Login) -> dict[str, bool]:
     """Return the `defaults` for `read_spec` in the image. It needs no password, but one protects the bus, too."""
-    if os.environ.get(_PASSWORD_OPTIONAL) and not _is_protected(login):
-        return {"insecure": True}
-    return {}
+    if not os.environ.get(_PASSWORD_OPTIONAL) or _is_protected(login):
+        return {}
+    # Compose and CI services turn a secret that is not set into an empty value.
+    for name in _LOGIN_VARIABLES:
+        if os.environ.get(name) == "":
+            raise UsageError(
+                f"{name} is empty, so the ports would be open without a password",
+                code="password-missing",
+                hint="check that its secret is set; to run without a password, remove this environment variable",
+            )
+    return {"insecure": True}
 
 
 def pop_certificates(flags: dict[str, Any]) -> Certificates | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -14,6 +13,14 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
+from valkey_bootstrap.planning.server_config import (
+    CA_FILE,
+    CLIENT_CERTIFICATE_FILE,
+    CLIENT_KEY_FILE,
+    config_lines,
+    uses_client_certificates,
+)
 from valkey_bootstrap.planning.settings import unquoted_value
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -23,38 +30,61 @@ from valkey_bootstrap.redaction import URL_CREDENTIALS, is_secret_name
 OMITTED_SETTINGS = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}
 """Settings that Compose files omit, because the official images have suitable defaults."""
 
+_PASSWORD = f"${{{PASSWORD_VARIABLE}:?set it to the password for clients}}"
+_IMAGE_SECRETS_DIR = "/data/valkey/secrets"
+_TTL_LINES = (
+    "sysctls:",
+    "  net.ipv4.ip_default_ttl: 1  # cuts off other machines, which older engines let in",
+)
+"""A file may run on any engine, so it assumes one that does not filter; see `planning.port_exposure`."""
+
 
 def render_compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bool = False) -> str:
     """Return a Compose file for a new cluster.
 
-    Only the spec's name, mode, counts, ports, settings and Sentinel fields are used. The ``network`` audience means the
-    other services in the file.
+    Only the spec's name, mode, counts, ports, settings, protections and Sentinel fields are used. With a `user`, the
+    file takes the password from an environment variable. The ``network`` audience means the other services in the file.
     """
-    if per_node and not spec.discovery.cluster_mode:
-        raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
-    spec = replace(spec, settings=_exportable(spec.settings), sentinel_settings=_exportable(spec.sentinel_settings))
+    if per_node:
+        _check_per_node(spec)
+    # Ports without a password need the TTL, but it would cut off an application that shares their network namespace.
+    may_be_shared = audience == "host" and not per_node
+    if spec.user is None and (spec.sentinel_auth or (may_be_shared and not spec.insecure)):
+        spec = replace(spec, user=DEFAULT_USER)
+    settings = _exportable(spec.settings, spec)
+    spec = replace(spec, settings=settings, sentinel_settings=_exportable(spec.sentinel_settings, spec))
     render = _render_per_node if per_node else _render_single_container
     return "\n".join([*render(spec, audience), ""])
+
+
+def _check_per_node(spec: ClusterSpec) -> None:
+    if not spec.discovery.cluster_mode:
+        raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
+    if spec.tls:
+        raise UsageError("the official image cannot generate certificates for TLS", hint="omit --per-node")
+    if spec.user not in (None, DEFAULT_USER):
+        raise UsageError(f"the official image cannot create the user {spec.user}", hint="omit --per-node")
 
 
 def compose_warnings(spec: ClusterSpec) -> Iterator[str]:
     """Yield a warning for each setting that the file does not contain."""
     for key, value in (*spec.settings.items(), *spec.sentinel_settings.items()):
-        reason = _omission_reason(key, value)
+        reason = _omission_reason(key, value, spec)
         if reason:
             yield f"the file omits {key}: {reason}"
     if spec.modules:
         yield "the file omits loadmodule: a module must be in the image"
 
 
-def _exportable(settings: Mapping[str, str]) -> dict[str, str]:
-    return {key: value for key, value in settings.items() if not _omission_reason(key, value)}
+def _exportable(settings: Mapping[str, str], spec: ClusterSpec) -> dict[str, str]:
+    return {key: value for key, value in settings.items() if not _omission_reason(key, value, spec)}
 
 
-def _omission_reason(key: str, value: str) -> str:
+def _omission_reason(key: str, value: str, spec: ClusterSpec) -> str:
     if is_secret_name(key) or re.search(URL_CREDENTIALS, value):
         return "it is a secret; add it under `command:`, with a Compose variable as its value"
-    if key.startswith("tls-"):
+    # Planning refuses client certificates without TLS.
+    if key.startswith("tls-") and key != CLIENT_AUTH_SETTING and not spec.tls:
         return "the file does not enable TLS"
     if not value.isprintable():
         return "its value has non-printable characters"
@@ -62,17 +92,16 @@ def _omission_reason(key: str, value: str) -> str:
 
 
 def _render_single_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
-    if spec.sentinel_auth:
-        # Compose takes the password from its environment.
-        spec = replace(spec, user=DEFAULT_USER)
     plan = build_plan(spec, Site.assumed(spec))
-    yield "# docker compose up --detach --wait"
+    yield from _usage_lines(spec, "up --detach --wait")
     if audience == "host":
         yield f"# Clients on this machine {_connect_hint(plan, LOOPBACK)}. So can any other service that has"
         yield f"#   network_mode: service:{spec.name}"
         yield "# Such a service cannot have `ports:`. For a web application, export with --audience network."
     else:
         yield f"# Other services {_connect_hint(plan, spec.name)}."
+    if spec.tls:
+        yield from _certificate_lines(spec)
     yield "services:"
     yield f"  {yaml_scalar(spec.name)}:"
     yield f"    image: {TOOL_IMAGE}"
@@ -83,11 +112,28 @@ def _render_single_container(spec: ClusterSpec, audience: Audience) -> Iterator[
         yield from (f"      VALKEY_BOOTSTRAP_{name}: {value}" for name, value in variables.items())
     if audience == "host":
         yield from indented(_port_lines(plan.servers, plan.sentinels))
+    if spec.user is None and not spec.insecure:
+        yield from indented(_TTL_LINES)
     yield "    volumes:"
     # The bare name is not enough: Compose reads a single letter as a Windows drive.
     yield f"      - {spec.name}-data:/data"
     yield "volumes:"
     yield f"  {yaml_scalar(f'{spec.name}-data')}:"
+
+
+def _usage_lines(spec: ClusterSpec, command: str) -> Iterator[str]:
+    yield f"# docker compose {command}"
+    if spec.user is not None:
+        yield f"# That needs a password for the clients: set {PASSWORD_VARIABLE} in a .env file, or in the environment."
+
+
+def _certificate_lines(spec: ClusterSpec) -> Iterator[str]:
+    files = [CA_FILE]
+    if uses_client_certificates(spec.settings):
+        files += [CLIENT_CERTIFICATE_FILE, CLIENT_KEY_FILE]
+    yield "# Clients need TLS. The container generates the certificates on its first start:"
+    for file in files:
+        yield f"#   docker compose cp {spec.name}:{_IMAGE_SECRETS_DIR}/{file} ."
 
 
 def _connect_hint(plan: Plan, host: str) -> str:
@@ -114,6 +160,12 @@ def _env_vars(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, in
         variables |= _sentinel_env_vars(spec, plan.sentinels[0].port)
     if audience == "network":
         variables["ANNOUNCE_HOST"] = yaml_scalar(spec.name)
+    if spec.user not in (None, DEFAULT_USER):
+        variables["USER"] = yaml_scalar(spec.user or "")
+    if spec.user is not None:
+        variables["PASSWORD"] = _PASSWORD
+    if spec.tls:
+        variables["TLS"] = 1
     return variables
 
 
@@ -129,7 +181,6 @@ def _sentinel_env_vars(spec: ClusterSpec, first_port: int) -> dict[str, int | st
         variables["PRIMARY_NAME"] = yaml_scalar(spec.primary_name)
     if spec.sentinel_auth:
         variables["SENTINEL_AUTH"] = 1
-        variables["PASSWORD"] = f"${{{PASSWORD_VARIABLE}:?set it to the password for servers and Sentinels}}"
     return variables
 
 
@@ -154,29 +205,37 @@ def _render_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     container's address changes. Clients on this machine use 127.0.0.1.
     """
     nodes = build_plan(spec, Site.assumed(spec)).nodes
-    yield "# docker compose run --rm form"
+    yield from _usage_lines(spec, "run --rm form")
     if audience == "host":
         yield f"# Clients on this machine connect to {nodes[0].addresses.host}."
     else:
         yield f"# Other services connect to {_service_address(nodes[0])}."
     yield "services:"
     for node in nodes:
-        yield from _node_service(node, audience)
+        yield from _node_service(spec, node, audience)
     yield from _form_service(spec, nodes)
     yield "volumes:"
     yield from (f"  {yaml_scalar(node.name)}:" for node in nodes)
     yield "  form:"
 
 
-def _node_service(node: PlannedNode, audience: Audience) -> Iterator[str]:
+def _node_service(spec: ClusterSpec, node: PlannedNode, audience: Audience) -> Iterator[str]:
     yield f"  {yaml_scalar(node.name)}:"
     yield f"    image: {DEFAULT_IMAGE}"
-    yield "    command: >-"
-    yield "      valkey-server"
-    for key, value in _node_settings(node, audience).items():
-        yield f"      --{key} {_escape_dollars(shlex.quote(unquoted_value(key, value)))}"
+    # Compose would split a string after it has inserted the password.
+    yield "    command: ["
+    yield "        valkey-server,"
+    for key, *values in config_lines(_node_settings(node, audience).items()):
+        args = [string_literal(_escape_dollars(unquoted_value(key, value))) for value in values]
+        yield f"        --{key}, {', '.join(args)},"
+    if spec.user is not None:
+        yield from (f'        --{key}, "{_PASSWORD}",' for key in ("requirepass", "masterauth"))
+    yield "      ]"
     if audience == "host":
         yield from indented(_port_lines([node]))
+    # Even with a password, the cluster bus has none.
+    if not spec.insecure:
+        yield from indented(_TTL_LINES)
     yield "    volumes:"
     yield f"      - {node.name}:/data"
 
@@ -186,6 +245,9 @@ def _form_service(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> Iterator[s
     yield f"    image: {TOOL_IMAGE}"
     yield f"    entrypoint: valkey-bootstrap form --quiet --replicas {spec.replicas_each}"
     yield f"    command: {_form_arguments(nodes)}"
+    if spec.user is not None:
+        yield "    environment:"
+        yield f"      VALKEY_BOOTSTRAP_PASSWORD: {_PASSWORD}"
     # If `form` is killed, the next run finds the settings that it has to restore in this volume.
     yield "    volumes:"
     yield "      - form:/data"

@@ -20,7 +20,7 @@ from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.exports.text import string_literal, yaml_scalar
 from valkey_bootstrap.planning.field_values import memory_bytes, split_module_args
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
-from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, client_auth
+from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, client_auth, config_lines
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, TOOL_IMAGE
@@ -124,8 +124,8 @@ def _config_lines(spec: ClusterSpec) -> Iterator[str]:
     if spec.tls:
         settings.update(_TLS_SETTINGS)
     settings.update(spec.settings)
-    for key, value in settings.items():
-        yield _config_line(key, value)
+    for line in config_lines(settings.items()):
+        yield _config_line(*line)
     for module in spec.modules:
         yield _config_line("loadmodule", *split_module_args(module))
 

@@ -12,7 +12,8 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.announce_strategy import may_announce_machine_name
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, fill_symbols
-from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
+from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING
+from valkey_bootstrap.planning.reserved_settings import CREATION_SETTINGS
 from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.settings import format_set_command
 from valkey_bootstrap.planning.site import Site
@@ -97,8 +98,10 @@ def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, t
     """Return the command that gives an existing cluster the requested values, or "" if no single command does."""
     fields = set(differing)
     if fields == {"settings"}:
-        changeable = {key: value for key, value in spec.settings.items() if key != CLIENT_AUTH_SETTING}
-        if changeable and client_auth(spec.settings) == client_auth(record.spec["settings"]):
+        changeable = {key: value for key, value in spec.settings.items() if key not in CREATION_SETTINGS}
+        recorded = record.spec["settings"]
+        has_same_renames = spec.settings.get(RENAME_SETTING) in (None, recorded.get(RENAME_SETTING))
+        if changeable and has_same_renames and client_auth(spec.settings) == client_auth(recorded):
             return format_set_command(record.name, changeable)
     if not record.discovery.cluster_mode:
         return ""

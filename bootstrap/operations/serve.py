@@ -35,7 +35,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.build_common import with_default_announce_host
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
+from valkey_bootstrap.planning.reserved_settings import CREATION_SETTINGS
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, canonical_name, normalize_settings, require_utf8_values
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -53,7 +53,7 @@ from valkey_bootstrap.text import plural
 _TOPOLOGY_FIELDS = frozenset({"nodes", "primaries", "replicas", "extra_replica_of"})
 """Fields that apply only to a new cluster: `scale` may have changed them, but a container keeps its arguments."""
 
-_FIXED_SETTINGS = FILE_SETTINGS | {"appendonly", CLIENT_AUTH_SETTING}
+_FIXED_SETTINGS = FILE_SETTINGS | {"appendonly", *CREATION_SETTINGS}
 """Settings that keep the values from the first start."""
 
 POLL_SECONDS = 1.0

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from valkey_bootstrap.planning.addressing import ALL_INTERFACES, LOOPBACK, Address, Reachability
 from valkey_bootstrap.planning.field_values import looks_like_ipv4, split_module_args
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.quoting import quote_arg
+from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, split_renames
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.settings import normalize_settings
@@ -115,14 +116,24 @@ def server_arguments(node: Node, directory: str) -> list[str]:
     return arguments
 
 
+def config_lines(settings: Iterable[tuple[str, str]]) -> Iterator[ConfigLine]:
+    """Yield a line for each setting, and for each renamed command."""
+    for key, value in settings:
+        if key == RENAME_SETTING:
+            yield from ((key, command, new_name) for command, new_name in split_renames(value))
+        else:
+            yield (key, value)
+
+
 def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes:
     """Return the node's configuration file, with values quoted for the server's `sdssplitargs`.
 
     `secret` holds the lines that must not appear in a plan, such as those with passwords.
     """
     lines = [f"# {node.name}: valkey-bootstrap rewrites this file on every start, so manual edits are lost"]
+    settings = config_lines(node.settings)
     modules = [("loadmodule", *args) for args in node.modules]
-    lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*node.settings, *modules, *secret)]
+    lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*settings, *modules, *secret)]
     # A recorded value or a path may have bytes that are not UTF-8.
     return ("\n".join(lines) + "\n").encode(errors="surrogateescape")
 

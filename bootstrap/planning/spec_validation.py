@@ -27,6 +27,7 @@ from valkey_bootstrap.planning.field_values import (
     zone_problems,
 )
 from valkey_bootstrap.planning.modes import MAX_SENTINELS, RESERVED_SENTINEL_SETTINGS, Mode
+from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, rename_problems
 from valkey_bootstrap.planning.reserved_settings import RESERVED_AT_CREATION, RESERVED_SETTINGS
 from valkey_bootstrap.planning.spec_fields import (
     BOOLEAN_FIELDS,
@@ -85,7 +86,8 @@ def _field_problems(spec: BaseSpec) -> Iterator[Problem]:
     if spec.user is not None and not matches_pattern(USER_PATTERN, spec.user):
         yield Problem("user", f"{spec.user!r} is not a valid username", "use letters, digits, and . _ @ -")
     yield from module_problems(spec.modules)
-    yield from setting_problems("settings", spec.settings, RESERVED_AT_CREATION)
+    problems = list(setting_problems("settings", spec.settings, RESERVED_AT_CREATION))
+    yield from problems or rename_problems(spec.settings.get(RENAME_SETTING, ""))
     yield from _sentinel_problems(spec)
 
 

@@ -17,6 +17,8 @@ from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS, get_project_di
 if TYPE_CHECKING:
     import pytest
 
+    from valkey_bootstrap import Login
+
 
 @dataclass
 class InvalidFields(Mapping[str, Any]):
@@ -71,10 +73,14 @@ class ProjectConfig:
             fields["login"] = Login(generate=True)
         return fields
 
-    def refuse_ignored_password(self) -> None:
-        """Raise `UsageError` if `read` has used a server's configuration file that requires a password."""
-        if self._used_file is not None:
-            self._used_file.refuse_ignored_password("return a password from the fixture `valkey_cluster_login`")
+    def require_protections(self, login: Login) -> None:
+        """Raise `UsageError` if `read` has used a server's configuration file that requires more than this login."""
+        if self._used_file is None or login.acl is not None:
+            return
+        fixture = "from the fixture `valkey_cluster_login`"
+        self._used_file.refuse_if_required("ACL file", f"return a `Login(acl=...)` {fixture}")
+        if login.password is None and not login.generate:
+            self._used_file.refuse_if_required("password", f"return a password {fixture}")
 
     def defer(self, error: UsageError) -> InvalidFields:
         """Return a substitute for the result of `read`. Raises its error if not even the mode can be read."""

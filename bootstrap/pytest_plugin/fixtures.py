@@ -159,8 +159,7 @@ def valkey_cluster(
             login = fields.pop("login", None)  # from `generate_password` in the file
             if valkey_cluster_login is not None or "password" in fields:
                 login = valkey_cluster_login
-            elif login is None:
-                _get_project(request.config).refuse_ignored_password()
+            _get_project(request.config).require_protections(_to_login(login, fields.get("password")))
             if pool.run.worker and get_option(request.config, "shared"):
                 data = fields.pop("from_", ())
                 login = _to_login(login, fields.pop("password", None))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -23,10 +24,17 @@ from valkey_bootstrap.planning.addressing import Audience
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, SENTINEL_FIELDS, TOOL_IMAGE
+from valkey_bootstrap.planning.spec_fields import (
+    DEFAULT_IMAGE,
+    DEFAULT_USER,
+    PASSWORD_VARIABLE,
+    SENTINEL_FIELDS,
+    TOOL_IMAGE,
+)
 from valkey_bootstrap.redaction import is_secret_name
 
 if TYPE_CHECKING:
+    from valkey_bootstrap.config.config_file import ConfigFile
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.reconcile.deployment import Deployment
 
@@ -34,7 +42,7 @@ _TOPOLOGY_PARAMS = ("nodes", "primaries", "replicas", "mode", *SENTINEL_FIELDS)
 _SERVER_PARAMS = ("image", "memory", "settings", "modules", "insecure")
 _KUBERNETES_PARAMS = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
 FORMAT_PARAMS = {
-    "compose": (*_TOPOLOGY_PARAMS, "per_node", "base_port", "settings"),
+    "compose": (*_TOPOLOGY_PARAMS, "per_node", "base_port", "settings", "insecure"),
     "kubernetes": (*_TOPOLOGY_PARAMS, *_SERVER_PARAMS, *_KUBERNETES_PARAMS),
 }
 """Format -> the parameters that apply to it but not to every format."""
@@ -115,7 +123,7 @@ _COMMON_PARAMS = (
     help="Let the nodes of a shard share a machine, as required on kind and minikube.",
 )  # fmt: skip
 @click.option("--openshift", is_flag=True, default=None, help="Omit user IDs, since OpenShift assigns its own.")
-@click.option("--insecure", is_flag=True, default=None, help="Disable authentication.")
+@click.option("--insecure", is_flag=True, default=None, help="Let the file work without a password.")
 @click.option("--tool-image", metavar="IMAGE", help=f"Image of this tool.  [default: {TOOL_IMAGE}]")
 @options.auth_options
 @options.location_options
@@ -127,7 +135,8 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     connects to the current primary. The cluster must be running only if you pass HOST:PORT.
 
     With `--format compose` or `--format kubernetes`, print a Compose file or Kubernetes manifests for a new cluster
-    named CLUSTER. The output starts with usage instructions. On Kubernetes, --tls reads the certificates from a Secret.
+    named CLUSTER. The output starts with usage instructions, and never contains a password. With --tls, the Compose
+    service generates its certificates, and Kubernetes reads them from a Secret.
     """
     _check_format_flags(kind)
     if kind == "kubernetes":
@@ -135,16 +144,9 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         name, text = _export_kubernetes(flags, ctx)
         document = {"name": name, "kubernetes": text}
     elif kind == "compose":
-        from valkey_bootstrap.exports.compose import compose_warnings, render_compose_file
-
-        if is_from_command_line("tls"):
-            raise UsageError("a Compose file cannot be exported with TLS", hint="omit --tls")
         ctx = CliContext(flags)
-        spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port", "settings")
-        text = render_compose_file(spec, audience, per_node=bool(flags["per_node"]))
-        for warning in compose_warnings(spec):
-            show_warning(ctx.output, warning)
-        document = {"name": spec.name, "audience": audience, "compose": text}
+        name, text = _export_compose(flags, ctx, audience)
+        document = {"name": name, "audience": audience, "compose": text}
     else:
         ctx = ClusterCliContext(flags)
         cluster, primary = ctx.run(partial(_find_with_primary, ctx))
@@ -206,15 +208,21 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
     values["name"] = next(iter(names), default or None)
     config = choose_config({**flags, "name": values["name"], "runtime": None}, ctx)
     if config is not None:
-        values["config"] = config.restrict_to({"name", *fields})
+        config.refuse_if_required("ACL file", "add the users to the exported file yourself")
+        values["config"] = replace(config, generates_password=False).restrict_to({"name", *fields})
     spec, explicit_fields = read_spec(values, ctx.output)
-    # Only Kubernetes manifests have `insecure`, and a password without it.
-    has_password = not spec.insecure if "insecure" in fields else spec.sentinel_auth
-    if config is not None and not has_password:
-        config.refuse_ignored_password("set the password in the exported file instead")
+    if spec.user is None and _asks_for_password(flags, config):
+        spec = replace(spec, user=DEFAULT_USER)
     if names:
         ctx.run(partial(_check_existing, spec, flags, ctx, has_mode="mode" in explicit_fields))
     return spec
+
+
+def _asks_for_password(flags: dict[str, Any], config: ConfigFile | None) -> bool:
+    if config is not None and (config.generates_password or "password" in config.required):
+        return True
+    # A password in the environment may belong to another cluster.
+    return flags["password_file"] is not None or bool(os.environ.get(PASSWORD_VARIABLE) and not flags["insecure"])
 
 
 async def _check_existing(spec: ClusterSpec, flags: dict[str, Any], ctx: CliContext, *, has_mode: bool) -> None:
@@ -237,6 +245,19 @@ async def _check_existing(spec: ClusterSpec, flags: dict[str, Any], ctx: CliCont
         show_warning(ctx.output, f'the file does not copy the existing "{name}": pass its size and settings as flags')
 
 
+def _export_compose(flags: dict[str, Any], ctx: CliContext, audience: Audience) -> tuple[str, str]:
+    """Return the name of the new cluster, and its Compose file."""
+    from valkey_bootstrap.exports.compose import compose_warnings, render_compose_file
+
+    if any(flags[name] for name in ("tls_ca", "tls_cert", "tls_key", "tls_key_password_file")):
+        raise UsageError("a Compose file cannot use your certificates", hint="pass only --tls, which generates them")
+    spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port", "settings", "user", "tls", "insecure")
+    text = render_compose_file(spec, audience, per_node=bool(flags["per_node"]))
+    for warning in compose_warnings(spec):
+        show_warning(ctx.output, warning)
+    return spec.name, text
+
+
 def _export_kubernetes(flags: dict[str, Any], ctx: CliContext) -> tuple[str, str]:
     """Return the name of the new cluster, and its manifests."""
     from valkey_bootstrap.exports.kubernetes import KubernetesOptions, render_manifests
@@ -244,6 +265,9 @@ def _export_kubernetes(flags: dict[str, Any], ctx: CliContext) -> tuple[str, str
     from valkey_bootstrap.planning.site import Site
 
     spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, *_SERVER_PARAMS, "tls")
+    if spec.insecure and spec.user is not None:
+        hint = "omit --insecure, or the password in the configuration file"
+        raise UsageError("a password is requested, but --insecure disables it", hint=hint)
     overrides = {name: flags[name] for name in _KUBERNETES_PARAMS if flags[name] is not None}
     text = render_manifests(spec, KubernetesOptions(tuple(_regeneration_flags(spec)), **overrides))
     for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).cli_warnings:

@@ -40,6 +40,7 @@ pytestmark = [
 KEYS = 60
 NODES = 6
 AWKWARD_VALUE = 'it\'s $HOME, "quoted" # too'
+PASSWORD = 'open "sesame" # 1'
 AWKWARD_SETTINGS = ("--set", f"syslog-ident={AWKWARD_VALUE}", "--set", "save=")
 DOCUMENT = (PROJECT / "docs/integrations/compose.md").read_text()
 
@@ -236,6 +237,7 @@ def composed(text: str, directory: Path) -> Iterator[str]:
     path, name = require_binary("docker-compose", "docker"), f"vbtest{secrets.token_hex(4)}"
     file = directory / "compose.yaml"
     file.write_text(text.replace(TAG, IMAGE).replace("valkey/valkey:9.1", BASE))
+    (directory / ".env").write_text(f"VALKEY_PASSWORD='{PASSWORD}'\n")
     command = [path, "--file", str(file), "--project-name", name]
     try:
         start = text.splitlines()[0].removeprefix("# docker compose ").replace(" --wait", "").split()
@@ -268,10 +270,32 @@ def exported(*flags: str | int) -> str:
 
 def test_a_compose_file_for_applications_on_this_machine(image: str, tmp_path: Path) -> None:
     port = free_block(NODES)
-    with composed(exported("--base-port", port, *AWKWARD_SETTINGS), tmp_path) as project:
+    with composed(exported("--insecure", "--base-port", port, *AWKWARD_SETTINGS), tmp_path) as project:
         until(lambda: ServedCluster(f"{project}_valkey_1", port).health == "healthy")
         assert ask(port, "CONFIG", "GET", "syslog-ident")[1] == AWKWARD_VALUE
         assert run_client(round_trip_command("redis-py", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
+
+
+def test_a_compose_file_with_a_password_and_tls(image, tmp_path):
+    port = free_block(1)
+    text = exported("--nodes", 1, "--base-port", port, "--tls", "--set", "tls-auth-clients=yes")
+    with composed(text, tmp_path) as project:
+        until(lambda: ServedCluster(f"{project}_valkey_1", port).health == "healthy")
+        for path in re.findall(r"docker compose cp valkey:(\S+)", text):
+            docker_cli("cp", f"{project}_valkey_1:{path}", str(tmp_path))
+        files = {"ssl_ca_certs": "ca.crt", "ssl_certfile": "client.crt", "ssl_keyfile": "client.key"}
+        tls = {option: str(tmp_path / name) for option, name in files.items()}
+        with redis.RedisCluster("127.0.0.1", port, password=PASSWORD, ssl=True, **tls) as client:
+            assert client.set("key", "value")
+
+
+def test_a_compose_file_with_a_password_for_each_node(image, tmp_path):
+    port = free_block(2)
+    flags = ("--per-node", "--nodes", 2, "--replicas", 1, "--base-port", port, "--password-file", "unread")
+    with composed(exported(*flags), tmp_path):
+        assert "master_link_status:up" in ask(port + 1, "INFO", "replication", password=PASSWORD)
+        with redis.Redis(port=port, protocol=2) as client, pytest.raises(redis.AuthenticationError):
+            client.ping()
 
 
 USE_ALL_MODES = """
@@ -322,6 +346,8 @@ def test_without_cluster_mode_a_successor_keeps_its_keys_through_a_restart(
 ) -> None:
     port = free_block(NODES)
     flags: list[str | int] = ["--mode", mode, "--audience", audience, "--replicas", 1, "--base-port", port]
+    if audience == "host":
+        flags.append("--insecure")
     if mode == "sentinel":
         flags += ["--sentinel-port", port + 2, "--sentinel-set", "down-after-milliseconds=2000"]
     with composed(exported(*flags), tmp_path) as project:

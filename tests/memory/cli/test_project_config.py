@@ -203,7 +203,6 @@ def test_the_table_can_ask_for_a_generated_password(command, project):
     assert generated
     assert password_of(command) == generated
     assert command.json("status")["health"] == "ok"
-    assert "have no effect here: generate-password" in command("export", "--format", "compose").stderr
 
 
 @pytest.mark.parametrize(

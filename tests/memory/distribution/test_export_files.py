@@ -1,6 +1,7 @@
 """The modes in the files that `export` prints."""
 
 import pytest
+import yaml
 
 
 def test_a_configuration_file_gives_the_same_compose_file_as_flags(command, tmp_path):
@@ -42,8 +43,68 @@ def test_a_compose_file_does_not_pass_for_a_copy_of_a_cluster(command):
     assert 'does not copy the existing "shop"' in stderr
 
 
-def test_a_compose_file_is_not_exported_without_the_requested_tls(command):
-    assert "omit --tls" in command.fails(2, "export", "--format", "compose", "--tls")
+@pytest.mark.parametrize(
+    ("flags", "has_password", "has_ttl"),
+    [
+        ("", True, False),
+        ("--insecure", False, False),
+        ("--audience network", False, True),
+        ("--audience network --password-file password", True, False),
+        ("--audience network --config generated.toml", True, False),
+        ("--audience network --config redis.conf", True, False),
+        ("--per-node", False, True),
+        ("--per-node --password-file password", True, True),
+    ],
+)
+def test_the_ports_in_a_compose_file_have_a_password_or_a_ttl(
+    command, tmp_path, monkeypatch, flags, has_password, has_ttl
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "password").write_text("needle\n")
+    (tmp_path / "generated.toml").write_text("generate_password = true\n")
+    (tmp_path / "redis.conf").write_text("requirepass needle\n")
+    text = command.ok("export", "--format", "compose", *flags.split())
+    server = next(iter(yaml.safe_load(text)["services"].values()))
+    assert ("${VALKEY_PASSWORD:?" in str(server), "sysctls" in server) == (has_password, has_ttl)
+    assert "needle" not in text
+    # An application in the same network namespace would get the TTL, too.
+    assert not (has_ttl and "network_mode" in text)
+
+
+@pytest.mark.parametrize("text", ['tls = true\nuser = "admin"', "tls-port 6379"])
+def test_a_compose_file_has_the_requested_tls(command, tmp_path, text):
+    file = tmp_path / "file"
+    file.write_text(text)
+    compose = command.ok("export", "--format", "compose", "--config", file)
+    assert "VALKEY_BOOTSTRAP_TLS: 1" in compose
+    assert ("VALKEY_BOOTSTRAP_USER: admin" in compose) == ("admin" in text)
+    assert ("--set=tls-auth-clients=yes" in compose) == ("tls-port" in text)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("compose --per-node --tls", "cannot generate certificates"),
+        ("compose --per-node --user admin", "cannot create the user admin"),
+        ("compose --tls-ca redis.conf", "cannot use your certificates"),
+        ("compose --set tls-auth-clients=yes", "tls-auth-clients needs TLS"),
+        ("compose --config acl.conf", "line 1: aclfile has no effect"),
+        ("kubernetes --insecure --config redis.conf", "--insecure disables it"),
+    ],
+)
+def test_a_protection_that_the_file_would_lack_is_refused(command, tmp_path, monkeypatch, flags, message):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "redis.conf").write_text("requirepass needle\n")
+    (tmp_path / "acl.conf").write_text("aclfile users.acl\n")
+    assert message in command.fails(2, "export", "--format", *flags.split())
+
+
+def test_each_renamed_command_has_its_own_line(command):
+    setting = ("--set", 'rename-command=KEYS "" DEBUG hidden')
+    manifests = command.ok("export", "--format", "kubernetes", *setting)
+    assert 'rename-command KEYS ""\n    rename-command DEBUG hidden\n' in manifests
+    services = yaml.safe_load(command.ok("export", "--format", "compose", "--per-node", *setting))["services"]
+    assert "--rename-command|KEYS||--rename-command|DEBUG|hidden" in "|".join(services["valkey0"]["command"])
 
 
 def test_only_local_processes_share_a_socket(command):

@@ -31,14 +31,10 @@ def test_the_configuration_file_of_a_server(tmp_path: Path) -> None:
     other.parent.mkdir()
     file.write_text(CONFIGURATION)
     other.write_text("maxmemory 1gb\ndir /srv\n")
-    fields, warnings, password_setting = read_config(file)
-    assert password_setting == f"`{file}`, line 9: requirepass"
+    fields, skipped, required = read_config(file)
+    assert required["password"].location == f"`{file}`, line 9"
     assert fields == {"settings": {"maxmemory": "1gb", "save": "900 1 300 10", "notify-keyspace-events": ""}}
-    assert warnings == (
-        f"`{file}`, line 7: port has no effect: valkey-bootstrap sets it; use --base-port",
-        f"`{other}`, line 2: dir has no effect: valkey-bootstrap sets it",
-        f"`{file}`, line 9: requirepass has no effect: use --password-file, --user or --acl-file",
-    )
+    assert skipped == ["port (see --base-port)", "dir", "requirepass (see --password-file)"]
 
 
 def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
@@ -68,26 +64,44 @@ def test_values_are_read_as_a_server_reads_them(tmp_path, written, value):
 
 def test_what_only_looks_like_a_comment(tmp_path):
     file = tmp_path / "valkey.conf"
-    file.write_text('syslog-ident #1\nproc-title-template "{title} # a"\nuser app on #5e88 ~*\nport 6379 # ignored\n')
+    file.write_text('syslog-ident #1\nproc-title-template "{title} # a"\nuser default off #5e88\nport 6379 # ignored\n')
     assert read_config(file).fields == {"settings": {"syslog-ident": "#1", "proc-title-template": "{title} # a"}}
 
 
 @pytest.mark.parametrize(
-    ("text", "setting"),
+    ("text", "required"),
     [
-        ("RequirePass a", "line 1: requirepass"),
-        ("aclfile users.acl", "line 1: aclfile"),
-        ("user default on >a ~* +@all", "line 1: user default"),
-        ("user default off", "line 1: user default"),
-        ("user default on nopass ~* &* +@all\nuser app on >a", ""),
-        ('requirepass a\nrequirepass ""', ""),
-        ("masterauth a", ""),
+        ("RequirePass a", ["password"]),
+        ("aclfile users.acl", ["ACL file"]),
+        ("user default on >a allkeys allchannels allcommands", ["password"]),
+        ("user default on nopass >a ~* &* +@all", ["password"]),
+        ("user default off", ["password"]),
+        ("tls-port 0\ntls-auth-clients optional", ["TLS"]),
+        ("user default on nopass sanitize-payload ~* &* +@all", []),
+        ('requirepass a\nrequirepass ""', []),
+        ("masterauth a\ntls-auth-clients no", []),
     ],
 )
-def test_the_settings_that_require_a_password(tmp_path, text, setting):
+def test_the_protections_that_need_a_flag(tmp_path, text, required):
     file = tmp_path / "valkey.conf"
     file.write_text(text)
-    assert read_config(file).password_setting == (f"`{file}`, {setting}" if setting else "")
+    assert list(read_config(file).required) == required
+
+
+@pytest.mark.parametrize(
+    ("text", "settings", "tls"),
+    [
+        ("port 0\ntls-port 6379", {"tls-auth-clients": "yes"}, True),
+        ("tls-port 6380\ntls-auth-clients no", {"tls-auth-clients": "no"}, True),
+        ("tls-port 6380\ntls-port 0\ntls-auth-clients no", {}, None),
+        ('rename-command KEYS ""\nRENAME-COMMAND debug "a b"', {"rename-command": 'KEYS "" debug "a b"'}, None),
+    ],
+)
+def test_the_protections_that_are_applied(tmp_path, text, settings, tls):
+    file = tmp_path / "valkey.conf"
+    file.write_text(text)
+    fields = read_config(file).fields
+    assert (fields["settings"], fields.get("tls")) == (settings, tls)
 
 
 def test_settings_on_several_lines(tmp_path: Path) -> None:
@@ -102,7 +116,7 @@ def test_settings_on_several_lines(tmp_path: Path) -> None:
 def test_toml(tmp_path: Path, text: str) -> None:
     file = tmp_path / "file"
     file.write_text(text)
-    assert read_config(file) == (tomllib.loads(text), (), "")
+    assert read_config(file) == (tomllib.loads(text), (), {})
 
 
 def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
@@ -123,6 +137,12 @@ def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
         ("loadmodule /json.so\t# JSON", "line 1: a comment follows the value"),
         ("include other.conf # local", "line 1: a comment follows the value"),
         (r'syslog-ident "Zo\u00eb"', r"line 1: a value has the unsupported escape `\u`"),
+        ('rename-command KEYS ""\nrename-command config x', "line 2: rename-command cannot be applied to CONFIG"),
+        ("rename-command KEYS", "line 1: rename-command needs a command and its new name"),
+        ("user default on nopass ~* &* +@all -keys", "line 1: the permissions of a user cannot be applied"),
+        ("user default on >a ~app:* &* +@all", "line 1: the permissions of a user cannot be applied"),
+        ("hz 20\nuser app on >a ~* &* +@all", "line 2: the permissions of a user cannot be applied"),
+        ("port 0\nunixsocket /run/valkey.sock", "line 1: port 0 turns TCP off"),
         ("include missing.conf", "missing.conf` cannot be read: No such file"),
     ],
 )

@@ -250,7 +250,7 @@ def test_the_documentation_shows_the_usual_compose_file() -> None:
 
 
 def test_a_compose_file_names_what_is_not_usual() -> None:
-    service = yaml.safe_load(render_compose_file(ClusterSpec(**EACH)))["services"]["shop"]
+    service = yaml.safe_load(render_compose_file(ClusterSpec(**EACH, insecure=True)))["services"]["shop"]
     assert service["ports"] == ["127.0.0.1:7000-7003:7000-7003"]
     assert service["volumes"] == ["shop-data:/data"]
     assert service["environment"] == {
@@ -272,7 +272,7 @@ def test_a_compose_file_with_a_container_for_each_node(audience: Audience) -> No
     assert list(services) == ["shop0", "shop1", "shop2", "shop3", "form"]
     assert services["form"]["command"] == "shop0:7000 shop1:7001 shop2:7002 shop3:7003"
     for port, name in enumerate(services["form"]["depends_on"], 7000):
-        command = services[name]["command"]
+        command = " ".join(services[name]["command"])
         assert f"--cluster-announce-ip {name} " in command
         assert f"--port {port} " in command
         # The port of the cluster bus is not published.
@@ -285,7 +285,7 @@ def service_of(audience: Audience = "host", **fields: Any) -> Any:
 
 
 def test_a_compose_file_for_plain_servers() -> None:
-    service = service_of(mode="standalone", nodes=2)
+    service = service_of(mode="standalone", nodes=2, insecure=True)
     assert service["environment"] == {"VALKEY_BOOTSTRAP_MODE": "standalone", "VALKEY_BOOTSTRAP_REPLICAS": 1}
     assert service["ports"] == ["127.0.0.1:6379-6380:6379-6380"]
 

@@ -198,7 +198,7 @@ def test_the_hints_name_values_that_work(fields: dict[str, Any], hint: str) -> N
     "setting",
     [
         *("bind", "port", "tls-port", "cluster-enabled", "cluster-config-file", "cluster-port", "dir", "logfile"),
-        *("daemonize", "supervised", "pidfile", "include", "protected-mode", "availability-zone", "rename-command"),
+        *("daemonize", "supervised", "pidfile", "include", "protected-mode", "availability-zone"),
         *(f"cluster-announce-{each}" for each in ("ip", "port", "bus-port", "tls-port", "hostname")),
         *(f"cluster-announce-{each}" for each in ("human-nodename", "client-ipv4", "client-ipv6", "client-port")),
         *("cluster-preferred-endpoint-type", "replica-announce-ip", "replica-announce-port"),

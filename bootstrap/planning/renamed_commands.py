@@ -1,0 +1,43 @@
+"""Parses and checks the setting ``rename-command``, whose value holds the arguments of all its lines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from valkey_bootstrap.errors import Problem
+from valkey_bootstrap.planning.quoting import split_args
+
+RENAME_SETTING = "rename-command"
+
+NEEDED_COMMANDS = frozenset({
+    # To connect, form, inspect and change a cluster.
+    "ACL", "AUTH", "BGREWRITEAOF", "BGSAVE", "CLIENT", "CLUSTER", "COMMAND", "CONFIG", "DISCARD", "HELLO", "INFO",
+    "MODULE", "PING", "READONLY", "ROLE", "SETRANGE", "WAIT",
+    # To load, verify, move and delete keys.
+    "ASKING", "DBSIZE", "DEL", "DUMP", "EXISTS", "FLUSHALL", "FLUSHDB", "FUNCTION", "GET", "MEMORY", "MIGRATE", "MSET",
+    "MSETNX", "PEXPIRETIME", "PTTL", "RESTORE", "RESTORE-ASKING", "SCAN", "SCRIPT", "SET", "TYPE", "UNLINK",
+    # Between servers and Sentinels, and in the AOF.
+    "EXEC", "MULTI", "PEXPIREAT", "PSYNC", "PUBLISH", "REPLCONF", "REPLICAOF", "SELECT", "SLAVEOF", "SUBSCRIBE", "SYNC",
+    # To rebuild keys in an atomic slot migration.
+    "HMSET", "HSETEX", "RPUSH", "SADD", "XADD", "XCLAIM", "XGROUP", "XSETID", "ZADD",
+})  # fmt: skip
+"""The commands that this tool, the replicas or the Sentinels send under their original names."""
+
+
+def split_renames(value: str) -> list[tuple[str, str]]:
+    """Return each command with its new name, which is "" for a disabled one. Raises `ValueError` for other text."""
+    args = [arg.decode() for arg in split_args(value.encode())]
+    return list(zip(args[::2], args[1::2], strict=True))
+
+
+def rename_problems(value: str) -> Iterator[Problem]:
+    try:
+        renames = split_renames(value)
+    except ValueError:
+        yield Problem("settings", f"{RENAME_SETTING} needs a command and its new name", 'to disable KEYS, use KEYS ""')
+        return
+    for command, _ in renames:
+        if command.upper() in NEEDED_COMMANDS:
+            message = f"{RENAME_SETTING} cannot be applied to {command.upper()}, which valkey-bootstrap needs"
+            hint = f"remove it, and give your application a user with the rule -{command.lower()} in --acl-file"
+            yield Problem("settings", message, hint)
