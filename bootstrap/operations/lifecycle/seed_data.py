@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from valkey_bootstrap.concurrency import in_thread
+from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.binary_compat import with_rdb_version
@@ -19,6 +20,11 @@ from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 _PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
+_PERMANENT_FORMS = {
+    b"CONFIG SET": "--set KEY=VALUE",
+    b"ACL SETUSER": "--acl-file FILE",
+    b"ACL DELUSER": "--acl-file FILE",
+}
 _OTHER_DATA_HINT = "pass the data with `from_`, or `from_=()` for no data"
 
 
@@ -54,8 +60,24 @@ async def read_seed_data(
 ) -> SourceData:
     """Read the sources. Raises `UsageError` unless these servers, which need not be running, can load them."""
     data = await sources.read(reporter, timeout)
+    for file in data.scripts:
+        if not file.summary.commands.isdisjoint((b"ACL", b"CONFIG")):
+            await in_thread(_refuse_temporary_changes, file.script)
     if data.snapshots and is_untested(server):
         server = await with_rdb_version(server, runtime)
     has_modules = server.brings_modules or bool(server_modules(spec, server))
     refuse_incompatible_data(data, LoadTarget(server, spec.settings, has_modules, spec.discovery.cluster_mode))
     return data
+
+
+def _refuse_temporary_changes(script: Script) -> None:
+    """Seed data is loaded once, but a server forgets its users and settings when it restarts."""
+    for line in script.lines():
+        command = b" ".join(line.args[:2]).upper()
+        if command not in _PERMANENT_FORMS:
+            continue
+        flag = _PERMANENT_FORMS[command]
+        if b"requirepass" in map(bytes.lower, line.args[2::2]):
+            flag = "--generate-password or --password-file"
+        reason = f"has {command.decode()} on line {line.number}, which a restart would undo"
+        raise script.source_error(reason, f"remove that line, and create the cluster with {flag}")

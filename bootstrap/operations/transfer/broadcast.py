@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.redaction import is_secret_name
 from valkey_bootstrap.runtimes.owners import is_kept
 
-NODE_LOCAL_COMMANDS = (b"ACL", b"CONFIG", b"SCRIPT")
+_NODE_LOCAL_COMMANDS = (b"ACL", b"CONFIG", b"SCRIPT")
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class Broadcaster:
 
     async def broadcast(self, line: ScriptLine) -> None:
         """Broadcast a line that the primaries have run, if it is node-local. A node that misses one gets no more."""
-        if line.args[0].upper() not in NODE_LOCAL_COMMANDS:
+        if line.args[0].upper() not in _NODE_LOCAL_COMMANDS:
             return
         self._track(line)
         # A failover changes which nodes have no slots.

@@ -134,12 +134,10 @@ def test_a_changed_or_broken_cluster_is_replaced(project, rig):
 
 
 @pytest.mark.only("process")
-def test_other_options_another_binary_or_other_users_in_the_seed_data_replace_it(project, rig, tmp_path):
+def test_other_options_or_another_binary_replace_it(project, rig, tmp_path):
     binary = tmp_path / "valkey-server"
     binary.symlink_to(rig.spec()["server"])
     project.configure(nodes=1, replicas=0)
-    project.suite.write("seed.txt", "SET seed 1\nACL SETUSER app")
-    assert project.session() == "new"
     project.suite.write("seed.txt", "SET seed 1")
     assert project.session() == "new"
     project.suite.write("seed.txt", "STE seed 1")

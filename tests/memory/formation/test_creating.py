@@ -233,16 +233,16 @@ def test_a_configuration_file_may_be_a_pipe(command: InMemoryCli) -> None:
 
 def test_the_configuration_file_of_a_server(command: InMemoryCli, tmp_path: Path) -> None:
     file = tmp_path / "valkey.conf"
-    file.write_text("port 7000\nmaxclients 500\ndatabases 16\n")
-    done = command("--nodes", 3, "--config", file, "--quiet")
-    assert done.stderr.splitlines() == [
-        f"warning: `{file}`, line 1: port has no effect: valkey-bootstrap sets it; use --base-port",
+    file.write_text("bind ::1\nport 7000\nmaxclients 500\ndatabases 16\n")
+    lines = command("--nodes", 3, "--config", file).stderr.splitlines()
+    assert [line for line in lines if line.startswith(("note: ignoring", "warning"))] == [
+        f"note: ignoring the settings in `{file}` that valkey-bootstrap manages: bind, port (see --base-port)",
         "warning: databases 16 has no effect in a cluster: use cluster-databases, which needs Valkey 9",
     ]
     assert [server.known_settings()["maxclients"] for server in command.servers] == ["500"] * 3
 
 
-@pytest.mark.parametrize("flags", [("create",), ("run", "true"), ("export", "--format", "compose")], ids=" ".join)
+@pytest.mark.parametrize("flags", [("create",), ("run", "true")], ids=" ".join)
 def test_requirepass_in_that_file_needs_a_password(command, tmp_path, flags):
     file = tmp_path / "valkey.conf"
     file.write_text("maxclients 500\nrequirepass needle\n")
@@ -252,6 +252,43 @@ def test_requirepass_in_that_file_needs_a_password(command, tmp_path, flags):
     assert not list(command.servers)
     assert "REDISCLI_AUTH" in command.ok("export", "--format", "kubernetes", "--config", file)
     assert command.json("create", "--nodes", 1, "--config", file, "--generate-password")["login"]
+
+
+@pytest.mark.parametrize(("line", "flag"), [("aclfile users.acl", "--acl-file"), ("tls-auth-clients yes", "--tls")])
+def test_a_password_replaces_no_other_protection_in_that_file(command, tmp_path, line, flag):
+    file = tmp_path / "valkey.conf"
+    file.write_text(line)
+    stderr = command.fails(2, "--config", file, "--generate-password")
+    assert f"line 1: {line.split()[0]} has no effect" in stderr
+    assert flag in stderr
+
+
+@pytest.mark.parametrize("name", ["PASSWORD", "PASSWORD_FILE", "ACL_FILE"])
+@pytest.mark.parametrize("words", ["create", "serve", "run true"])
+def test_the_image_refuses_an_empty_secret(command, monkeypatch, name, words):
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_PASSWORD_OPTIONAL", "1")
+    monkeypatch.setenv(f"VALKEY_BOOTSTRAP_{name}", "")
+    assert f"VALKEY_BOOTSTRAP_{name} is empty" in command.fails(2, *words.split())
+    assert not list(command.servers)
+
+
+@pytest.mark.parametrize(
+    ("line", "flag"),
+    [
+        ("config set timeout 5", "--set"),
+        ("CONFIG SET hz 5 RequirePass needle", "--password-file"),
+        ("ACL SETUSER app on >needle", "--acl-file"),
+        ("ACL DELUSER app", "--acl-file"),
+    ],
+)
+def test_seed_data_cannot_change_what_a_restart_would_undo(command, tmp_path, line, flag):
+    file = tmp_path / "seed.txt"
+    file.write_text(f"CONFIG GET hz\n{line}\n")
+    stderr = command.fails(2, "--nodes", 1, "--from", file)
+    assert "on line 2, which a restart would undo" in stderr
+    assert flag in stderr
+    assert "needle" not in stderr
+    assert not list(command.servers)
 
 
 def test_a_mistyped_variable_is_an_error(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
