@@ -47,21 +47,18 @@ def test_only_the_flag_omits_the_password(command: InMemoryCli, monkeypatch: pyt
     assert "secret" not in command.ok(*EXPORT, "--insecure")
 
 
-def test_only_the_pods_of_the_cluster_reach_the_bus(command: InMemoryCli) -> None:
-    text = command.ok(*EXPORT, "shop")
+@pytest.mark.parametrize("flags", [(), ("--insecure",)])
+def test_only_the_namespace_reaches_the_data_and_only_the_cluster_the_bus(command, flags):
+    text = command.ok(*EXPORT, "shop", *flags)
     policy = objects(text, "NetworkPolicy")["shop"]["spec"]
     for each in objects(text, "StatefulSet").values():
         assert policy["podSelector"]["matchLabels"].items() <= each["spec"]["template"]["metadata"]["labels"].items()
     clients, members = policy["ingress"]
-    assert clients == {"ports": [{"port": 6379}]}
+    assert clients == {"ports": [{"port": 6379}], "from": [{"podSelector": {}}]}
     assert [peer["podSelector"]["matchLabels"] for peer in members["from"]] == [
         {"valkey-bootstrap.cluster": "shop"},
         {"batch.kubernetes.io/job-name": "shop-form"},
     ]
-
-
-def test_no_policy_admits_clients_to_a_cluster_without_a_password(command: InMemoryCli) -> None:
-    assert not objects(command.ok(*EXPORT, "--insecure"), "NetworkPolicy")
 
 
 def test_an_image_of_redis_has_other_binaries(command: InMemoryCli) -> None:
