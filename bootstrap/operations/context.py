@@ -3,7 +3,7 @@
 1. Lock the cluster, so that no other command changes it concurrently.
 2. Read its state, and check it against the nodes.
 3. Look up in `POLICY_TABLE` whether the command may run. If it may not, nothing has been changed.
-4. Undo the config overrides that a killed command has left.
+4. Keep the users in rewritten configuration files, and undo the config overrides that a killed command has left.
 5. Run the command's own steps. After its own checks, it resolves the pending state whose policy is `FINISH`.
 6. Check for data loss, and report how many keys were evicted.
 
@@ -27,12 +27,14 @@ from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavail
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until, raise_if_refused
 from valkey_bootstrap.operations.security.protection import load_secrets, validate_secrets
+from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, build_cluster_state, read_state
 from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
 from valkey_bootstrap.operations.state.leftover_overrides import find_leftovers, undo_overrides
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.operations.state.lost_address import admit_without_address
 from valkey_bootstrap.operations.state.policy_table import (
+    OVERWRITE_CONFIG_FILES,
     SKIP_DATA_LOSS_CHECK,
     Admission,
     Intent,
@@ -401,6 +403,8 @@ async def begin_operation(
         await ctx.admit(intent)
         try:
             async with ctx.connected():
+                if not dry_run and intent.row in OVERWRITE_CONFIG_FILES:
+                    await keep_rewritten_users(require_managed(ctx.deployment), ctx.deployment.addresses)
                 if not dry_run and intent.row != "set":  # that row only lists the settings
                     await ctx.undo_leftover_overrides(ctx.running)
                 yield ctx

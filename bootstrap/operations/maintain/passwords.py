@@ -1,7 +1,7 @@
 """Rotates the password of a managed cluster in two steps, so that neither clients nor replicas are locked out.
 
 Each step can be rerun after a kill: servers accept a password from before it is stored until no node sends it any more.
-All nodes must respond, because a node with an ACL file would come back with the old passwords.
+Unless all nodes are stopped, all must respond: one with an ACL file would come back with the old passwords.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
+from valkey_bootstrap.operations.nodes.file_recovery import recreate_containers
 from valkey_bootstrap.operations.nodes.unsaved_users import compare_users
 from valkey_bootstrap.operations.observe.status import require_responses
 from valkey_bootstrap.operations.security.acl_file import render_acl_file
@@ -30,6 +31,7 @@ from valkey_bootstrap.operations.security.protection import (
     with_stored_credentials,
     write_configuration,
 )
+from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users, replace_admin_passwords
 from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
@@ -56,6 +58,10 @@ async def change_password(
     ) as ctx:
         plan = await ctx.load_plan()
         await warn_if_served(ctx.deployment, reporter)
+        if not ctx.running:
+            return await _set_while_stopped(ctx, password, preview)
+        if not ctx.dry_run:
+            await keep_rewritten_users(ctx.deployment, ctx.deployment.addresses)
         if ctx.deployment.spec.user is None:
             return await _set_first_password(ctx, password, preview)
         await require_responses(ctx.deployment, ctx.clients)
@@ -85,12 +91,40 @@ async def _add_password(ctx: ManagedContext, current: str, new: str) -> None:
     total = plural(len(clients.names), "node")
     with ctx.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
         await _change_user(cluster, clients, f"#{hash_password(new)}")
-        if new != current:
-            await ctx.store_state(replace(ctx.stored, two_passwords=True))
-            await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: current.encode()})
-            await cluster.runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
+        await _store_password(ctx, current, new)
         await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new)])
         await write_configuration(ctx.plan, cluster, clients)
+
+
+async def _store_password(ctx: ManagedContext, current: str, new: str) -> None:
+    cluster = ctx.deployment
+    if current not in ("", new):
+        await ctx.store_state(replace(ctx.stored, two_passwords=True))
+        await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: current.encode()})
+    await cluster.runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
+
+
+async def _set_while_stopped(ctx: ManagedContext, password: str | None, preview: Preview | None) -> ManagedDeployment:
+    """Change only the files. No server starts, since its files may have a password that this tool lacks."""
+    cluster = ctx.deployment
+    user = cluster.spec.user or DEFAULT_USER
+    current = ""
+    if cluster.spec.user is not None:
+        current = (await ctx.load_secrets()).files[PASSWORD_FILE].decode()
+    new = _choose_password(ctx, current, password)
+    if preview is not None:
+        preview.steps.append(PreviewStep(user, "gets the password when the servers start"))
+        return cluster
+    await recreate_containers(ctx, cluster.addresses)
+    await _store_password(ctx, current, new)
+    plan = ctx.plan
+    if cluster.spec.user is None:
+        plan = await ctx.plan_with(user=user, insecure=False)
+        await cluster.runtime.amend(plan)
+    cluster = await with_stored_credentials(await cluster.refreshed())
+    await replace_admin_passwords(cluster)
+    await write_configuration(plan, cluster, ctx.clients.only(()), extra_nodes=cluster.record.programs)
+    return cluster
 
 
 def _choose_password(ctx: ManagedContext, current: str, requested: str | None) -> str:

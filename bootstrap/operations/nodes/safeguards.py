@@ -13,7 +13,9 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import find_nodes_without_aof, inspect_data
+from valkey_bootstrap.operations.nodes.file_recovery import recreate_containers
 from valkey_bootstrap.operations.nodes.persistence import AOF, persist_to_disk
+from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users
 from valkey_bootstrap.planning.server_config import relies_on_snapshots
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
@@ -24,8 +26,13 @@ from valkey_bootstrap.text import listing
 
 async def before_start(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> None:
     """Raise an error if these nodes must not start. Some may be running. `disposable` data needs no protection."""
+    starting = [name for name in names if name not in ctx.running]
+    if not ctx.is_first_start:
+        await recreate_containers(ctx, starting)
+        if await keep_rewritten_users(ctx.deployment, starting):
+            ctx.secrets = None  # they have an ACL file now
     # This rejects a wrong password, and renews expired certificates.
-    await ctx.load_secrets([name for name in names if name not in ctx.running])
+    await ctx.load_secrets(starting)
     if not disposable:
         await _refuse_deleted_files(ctx.deployment.record, ctx.all_clients)
 

@@ -9,9 +9,8 @@ from dataclasses import dataclass, replace
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.security.acl_file import render_acl_file, users_at_start
-from valkey_bootstrap.operations.security.protection import configured_users
-from valkey_bootstrap.planning.server_config import ACL_FILE
+from valkey_bootstrap.operations.security.acl_file import render_acl_file
+from valkey_bootstrap.operations.security.rewritten_users import read_stored_users
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
@@ -59,10 +58,7 @@ class NodeUsers:
 
 async def saved_users(cluster: ManagedDeployment, node: str) -> dict[str, AclRules]:
     """Return the users that a node starts with, as they are written in its files."""
-    content = await cluster.runtime.read(cluster.name, node, ACL_FILE)
-    if content:
-        return users_at_start(content)
-    return await configured_users(cluster)
+    return dict((await read_stored_users(cluster, node)).saved)
 
 
 async def compare_users(cluster: ManagedDeployment, node: str, clients: Clients) -> NodeUsers:

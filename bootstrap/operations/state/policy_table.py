@@ -116,6 +116,12 @@ SKIP_DATA_LOSS_CHECK: Mapping[str, str] = {
 }
 """The rows whose commands skip the data loss check, each with the reason."""
 
+OVERWRITE_CONFIG_FILES = frozenset({
+    "set KEY=VALUE", "set maxmemory=VALUE", "set maxmemory and more", "set --retire-old", "set --acl-file",
+    "set --keep-users", "upgrade",
+})  # fmt: skip
+"""The rows whose commands first need `keep_rewritten_users`. A start and a new password call it themselves."""
+
 
 class Starts(Enum):
     """Which nodes a command starts or restarts."""

@@ -3,14 +3,16 @@
 import hashlib
 import re
 import shlex
+from pathlib import Path
 
 import pytest
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.support.commands.rigs import every_mode, open_rig
+from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.raw_client import ask
 from valkey_bootstrap import blocking
 
 PAIR = ("--nodes", 2, "--replicas", 1)
@@ -306,12 +308,62 @@ def test_an_open_default_user_causes_warnings(processes, acl):
     assert processes.json("status")["warnings"] == []
 
 
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
+def test_a_rewritten_configuration_keeps_its_users_and_its_password(rig, tmp_path):
+    rig.ok(*PAIR)
+    rig.fill()
+    first, second = rig.ports()
+    add_user_manually(rig, "app", "--node", 1)
+    ask(second, "CONFIG", "REWRITE")
+    rig.ok("set", "timeout=77")
+    assert "will be lost" not in rig.stderr("stop")
+    rig.ok("start")
+    assert (ask(first, "ACL", "USERS"), ask(second, "ACL", "USERS")) == (["default"], ["app", "default"])
+
+    with connect(first) as client:
+        client.config_set("requirepass", "own")
+        client.config_rewrite()
+    rig.ok("stop")
+    stderr = rig.error(4, "login-differs", "start")
+    assert f"the password in the valkey.conf of {rig.node(0)}," in stderr
+    assert f"set {rig.name} --password-file FILE" in stderr
+    assert not rig.running()
+    (tmp_path / "password").write_text("own")
+    rig.ok("set", "--password-file", tmp_path / "password")
+    rig.ok("start")
+    assert (count_accepting_nodes(rig), count_accepting_nodes(rig, "app")) == (0, 1)
+    assert ask(first, "DBSIZE", password="own") == KEYS
+
+
+@pytest.mark.sampled("sentinel")
+@every_mode
+def test_a_rewritten_configuration_does_not_undo_a_rotation(processes):
+    processes.ok(*PAIR, "--generate-password")
+    old = Path(processes.json("status")["login"]["password_file"]).read_text()
+    processes.ok("call", "CONFIG", "REWRITE")
+    processes.ok("stop")
+    processes.ok("set", "--generate-password")
+    processes.ok("start")
+    assert ask(processes.ports()[0], "PING", password=old) is True
+    processes.ok("call", "CONFIG", "REWRITE")
+    processes.ok("set", "--retire-old")
+    processes.ok("restart")
+    for port in processes.ports():
+        with (
+            redis.Redis(port=port, password=old, retry=Retry(NoBackoff(), 0)) as client,
+            pytest.raises(redis.AuthenticationError),
+        ):
+            client.ping()
+
+
 @pytest.mark.sampled("cluster")
 @every_mode
-def test_lines_of_a_seed_file_reach_replicas(processes, tmp_path):
+def test_lines_of_a_loaded_file_reach_replicas(processes, tmp_path):
     seed = tmp_path / "seed.txt"
     seed.write_text('acl setuser app on >app-secret ~* +@all\nCONFIG SET timeout 77\nSCRIPT LOAD "return 7"\nSET a b\n')
-    stderr = processes.stderr(*PAIR, "--from", seed)
+    processes.ok(*PAIR)
+    stderr = processes.stderr("load", seed)
     for kind, line in (("ACL", 1), ("CONFIG", 2), ("SCRIPT", 3)):
         assert f"a restart undoes the {kind} line {line} of" in stderr
     processes.ok("failover", 1)

@@ -33,7 +33,6 @@ from valkey_bootstrap.operations.nodes.binary_compat import check_binary, requir
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
 from valkey_bootstrap.operations.nodes.file_recovery import (
     back_up_divergent_files,
-    recreate_containers,
     start_skipping_corrupt,
     with_data_files,
     write_empty_data_files,
@@ -126,7 +125,6 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     """Inspect the files of servers that have run before, and keep them from overwriting newer data."""
     runtime = ctx.deployment.runtime
     record = ctx.deployment.record
-    await recreate_containers(ctx, stopped)
     nodes_files = await read_files(runtime, record.name, stopped, NODES_FILE)
     restored = await restore_nodes_conf(runtime, record, nodes_files)
     for name in sorted(restored):

@@ -9,6 +9,7 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.launch_with_roles import node_files
 from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
@@ -121,5 +122,7 @@ def _is_waiting_to_sync(replica: ServerView, primary: ServerView, *, delayed: bo
 
 async def _store_role(ctx: ManagedContext, node: PlannedNode, record: PrimaryRecord) -> None:
     """Write a server's role to its config file, which is used when Docker itself starts the container."""
+    if await keep_rewritten_users(ctx.deployment, [node.name]):
+        ctx.secrets = None  # they have an ACL file now
     files = await node_files(ctx, node, record)
     await ctx.deployment.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})
