@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from ipaddress import ip_address, ip_network
 
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.planning.addressing import (
@@ -15,15 +14,16 @@ from valkey_bootstrap.planning.addressing import (
     served_audiences,
 )
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
+from valkey_bootstrap.planning.port_exposure import (
+    GATEWAY_STRATEGIES,
+    blocks_routed_access,
+    has_open_gateway,
+    is_on_local_network,
+    serves_only_own_network,
+)
 from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import network_name
-
-_FIRST_FILTERING_ENGINE = 28
-"""Engines before this version let routed packets through to every published port (moby/moby#45610)."""
-
-_GATEWAY_STRATEGIES = ("gateway", "host-name")
-"""These publish ports on a gateway, for containers on other networks."""
 
 _AUDIENCES = {"host": "clients on this machine", "network": "containers on the cluster's network"}
 _LOCATIONS = {
@@ -42,8 +42,8 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
     engine = site.engine
     assert engine is not None, "only containers announce themselves"
     announcement = _select_announcement(spec, site, engine)
-    if _is_exposed(announcement, engine):
-        require_password(spec, f"the network of {announcement.address}")
+    if open_to := _describe_exposure(announcement, spec, engine):
+        require_password(spec, open_to)
     unserved = _required_audiences(spec) - served_audiences(announcement, spec.mode)
     if unserved:
         excluded = " and ".join(sorted(_AUDIENCES[audience] for audience in unserved))
@@ -78,15 +78,13 @@ def require_password(spec: ClusterSpec, network: str) -> None:
         )
 
 
-def _is_exposed(announcement: Announcement, engine: Engine) -> bool:
-    """Return whether ports are bound to an address that other machines can reach."""
-    if not announcement.address or announcement.address.startswith("127.") or engine.place == "dind":
-        return False
-    if engine.place != "nested":
-        return True
-    # This process runs in a container, and the address belongs to its host. Other machines cannot reach the address if
-    # it is on one of the engine's networks.
-    return not any(ip_address(announcement.address) in ip_network(subnet) for subnet in engine.taken_subnets)
+def _describe_exposure(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> str:
+    """Return who can reach the ports from outside this machine, or ""."""
+    if is_on_local_network(announcement, engine):
+        return f"the network of {announcement.address}"
+    if has_open_gateway(announcement, engine, spec.announce):
+        return "your network segment"
+    return ""
 
 
 def _audience_hint(spec: ClusterSpec, engine: Engine) -> str:
@@ -293,16 +291,16 @@ def _name_hint(name: str, engine: Engine) -> str:
 
 def announcement_notes(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
     """Return notes for the plan: where clients can reach the cluster from, and who else may reach its ports."""
-    reachable = f"reachable {_describe_reachability(announcement, spec)}"
+    reachable = f"reachable {_describe_reachability(announcement, spec, engine)}"
     if announcement.strategy != "fixed-address" or not announcement.routed:
         reachable += f" ({announcement.strategy}: {announcement.why})"
-    has_open_gateway = announcement.strategy in _GATEWAY_STRATEGIES and engine.place in ("local", "nested")
-    if has_open_gateway and not blocks_routed_access(announcement, engine):
+    is_on_gateway = announcement.strategy in GATEWAY_STRATEGIES and engine.place in ("local", "nested")
+    if is_on_gateway and not blocks_routed_access(announcement, engine, spec.announce):
         return reachable, "other machines on your network may reach the cluster's ports, unless a firewall blocks them"
     return (reachable,)
 
 
-def _describe_reachability(announcement: Announcement, spec: ClusterSpec) -> str:
+def _describe_reachability(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> str:
     """Describe which clients can use the cluster, as a phrase to append to "reachable"."""
     here = "from this container" if announcement.attached else "from this machine"
     network = f"from containers on {network_name(spec.name)}"
@@ -314,27 +312,14 @@ def _describe_reachability(announcement: Announcement, spec: ClusterSpec) -> str
         case "fixed-address" | "client-address" if not announcement.address:
             return f"{here} and {network}"
         case "gateway":
-            return "from this machine and from all containers on it"
+            is_limited = serves_only_own_network(announcement, engine, spec.announce)
+            return f"{here} and {network if is_limited else 'from all containers on it'}"
         case "host-name" if announcement.inside == HOST_GATEWAY:
             return f"from this machine and from containers started with `--add-host {announcement.name}:host-gateway`"
         case "host-name" if announcement.mapping:
             return f"by all clients that can connect to {announcement.address} and resolve {announcement.name} to it"
         case _:
             return f"by all clients that can connect to {announcement.address}"
-
-
-def blocks_routed_access(announcement: Announcement, engine: Engine) -> bool:
-    """Return whether containers get a TTL of 1, so that the host does not forward their replies to other machines.
-
-    Without that, a machine on the same network segment can reach ports that are published only on 127.0.0.1, by routing
-    packets through the host. Measured with Docker 20.10 and 26.1, and Podman 4.3 and 5.8.
-    """
-    if engine.place not in ("local", "nested") or _is_exposed(announcement, engine):
-        return False
-    if engine.product == "podman":
-        # Docker has a proxy for the ports on a gateway, but Podman forwards the packets of other containers.
-        return announcement.strategy not in _GATEWAY_STRATEGIES
-    return 0 < engine.major < _FIRST_FILTERING_ENGINE
 
 
 def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
@@ -347,7 +332,7 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         if spec.expose is None:
             remedy = f"use --announce gateway, or {remedy}"
         warnings.append(f"connections will fail: {table}, which has room for {engine.neighbours} ({remedy})")
-    if _is_exposed(announcement, engine):
+    if is_on_local_network(announcement, engine):
         warnings.append(_open_ports_warning(announcement, spec, engine))
     return tuple(warnings)
 

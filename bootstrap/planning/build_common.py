@@ -16,11 +16,12 @@ from valkey_bootstrap.planning.addressing import (
     apply_strategy,
     local_addresses,
 )
-from valkey_bootstrap.planning.announce_strategy import blocks_routed_access, require_password
+from valkey_bootstrap.planning.announce_strategy import require_password
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
+from valkey_bootstrap.planning.port_exposure import blocks_routed_access
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
 from valkey_bootstrap.planning.server_config import (
     binds_beyond_loopback,
@@ -181,5 +182,5 @@ def plan_container(
         hosts=reachability.hosts,
         volume="" if spec.ephemeral else f"{node.name}-data",
         memory=memory_bytes(spec.memory) if spec.memory else 0,
-        ttl=1 if site.engine and blocks_routed_access(announcement, site.engine) else 0,
+        ttl=1 if site.engine and blocks_routed_access(announcement, site.engine, spec.announce) else 0,
     )

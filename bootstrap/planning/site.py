@@ -127,10 +127,10 @@ class Engine:
     networks: tuple[EngineNetwork, ...] = field(default=(), repr=False)
 
     @property
-    def major(self) -> int:
-        """The engine's major version; 0 if the version does not begin with a number."""
-        first = self.version.split(".", maxsplit=1)[0]
-        return int(first) if first.isdigit() else 0
+    def version_numbers(self) -> tuple[int, ...]:
+        """The numbers of a version such as ``28.5.2+dfsg4``; empty if it does not begin with three."""
+        match = re.match(r"(\d+)\.(\d+)\.(\d+)", self.version)
+        return tuple(map(int, match.groups())) if match else ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,10 +49,27 @@ def create_state_root(root: Path) -> bool:
 
 
 def mark_in_containers(root: Path, cluster: str) -> None:
-    """Leave an empty file that tells of a cluster while the engine, which has its record, is down."""
+    """Leave a file that tells of a cluster while the engine, which has its record, is down."""
     with suppress(RuntimeUnavailable, OSError):  # containers work without a state directory
         create_state_root(root)
         (root / f".{cluster}{_IN_CONTAINERS}").touch()
+
+
+def store_record_copy(root: Path, cluster: str, record: str) -> None:
+    """Write a changed record to that file, if the cluster has one. `docker volume prune --all` removes the original."""
+    from valkey_bootstrap.runtimes.daemons import replace_private
+
+    path = root / f".{cluster}{_IN_CONTAINERS}"
+    with suppress(OSError):
+        if path.exists():
+            replace_private(path, record.encode())
+
+
+def read_record_copy(root: Path, cluster: str) -> str:
+    """Return the record in that file, or "". It may belong to an earlier cluster of the same name."""
+    with suppress(OSError):
+        return (root / f".{cluster}{_IN_CONTAINERS}").read_text(encoding="utf-8", errors="replace")
+    return ""
 
 
 def unmark_in_containers(root: Path, cluster: str) -> None:

@@ -6,13 +6,15 @@ network or its containers were pruned while it was stopped.
 
 Labels are immutable. When the nodes or the state change, the updated record is stored in the labels of a new, empty
 volume, called a record volume. Each change creates one with the next generation number, and the highest generation is
-authoritative. If there is no record volume, the network's record is used.
+authoritative. No container uses that volume, so it can be pruned. Then its copy in the state directory is used, and
+without a copy the network's record.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -78,16 +80,22 @@ def node_labels(network: Labels, node: PlannedNode) -> dict[str, str]:
 
 
 def read_record(
-    network: Labels | None, members: Sequence[Labels], *, runtime: str, record_volumes: Sequence[Labels] = ()
+    network: Labels | None,
+    members: Sequence[Labels],
+    *,
+    runtime: str,
+    record_volumes: Sequence[Labels] = (),
+    copy: str = "",
 ) -> Record:
     """Read the record of a cluster from labels.
 
-    The newest record volume takes precedence, then the network. If neither exists, the record is reconstructed from the
-    labels of the nodes.
+    The newest record volume takes precedence, then its copy, then the network. If none exists, the record is
+    reconstructed from the labels of the nodes.
 
     Args:
         network: the labels of the cluster's network, or None if there is no network.
         members: for each node, the labels of its container or its volume.
+        copy: the record in the state directory, or "".
 
     Raises:
         ValueError: this version cannot read the labels.
@@ -99,6 +107,11 @@ def read_record(
         record = _record_with_added_nodes(network.get(RECORD, ""), members, runtime)
     else:
         record = _record_from_members(members, runtime)
+    if copy and not record_volumes:
+        with suppress(ValueError):
+            copied = load_record(copy, runtime=runtime, directory="")
+            if copied.created_at == record.created_at:
+                record = copied
     return replace(record, orphan=owners.is_orphan(record.name, record.owner, is_remote=is_remote_engine))
 
 

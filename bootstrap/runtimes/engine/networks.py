@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from docker import APIClient
-from docker.errors import APIError
+from docker.errors import APIError, create_api_error_from_http_exception
+from requests import HTTPError
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
@@ -76,7 +77,7 @@ def _is_attached(container: Mapping[str, Any], network: Mapping[str, Any]) -> bo
     return any(attachment.get("NetworkID") in (network["Id"], network["Name"]) for attachment in networks)
 
 
-def attach_dev_container(api: APIClient, cluster: str) -> None:
+def attach_own_container(api: APIClient, cluster: str) -> None:
     """Attach the container of this process to a cluster's network, unless it already is."""
     network = find_network(api, cluster)
     if network is None:
@@ -86,11 +87,20 @@ def attach_dev_container(api: APIClient, cluster: str) -> None:
         if _is_attached(api.inspect_container(container), network):
             return
         try:
-            api.connect_container_to_network(container, network["Id"], aliases=[_DEV_CONTAINER_ALIAS])
+            _connect_without_default_route(api, container, network["Id"])
         except APIError:
             # A concurrent command may have been first.
             if not _is_attached(api.inspect_container(container), network):
                 raise
+
+
+def _connect_without_default_route(api: APIClient, container: str, network: str) -> None:
+    """A new default route would break the container's connections. The SDK lacks `GwPriority`, of Docker 28."""
+    endpoint: dict[str, Any] = {"Aliases": [_DEV_CONTAINER_ALIAS], "GwPriority": -1}
+    url = f"{api.base_url}/v{api.api_version}/networks/{network}/connect"
+    response = api.post(url, json={"Container": container, "EndpointConfig": endpoint}, timeout=api.timeout)
+    if not response.ok:
+        create_api_error_from_http_exception(HTTPError(response=response))
 
 
 def detach_containers(api: APIClient, cluster: str) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
+from pathlib import Path
 from typing import Any
 
 from docker import APIClient
@@ -30,10 +31,11 @@ from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors, engine_message, name_taken_error
 from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_json, unrecorded_nodes
+from valkey_bootstrap.runtimes.state_root import store_record_copy
 from valkey_bootstrap.text import listing
 
 
-def prepare_network(api: EngineClient, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
+def prepare_network(api: EngineClient, root: Path, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
     """Create the network of a cluster, whose labels hold the record."""
     assert plan.network is not None, "containers are planned with a network"
     existing = find_network(api, plan.name)
@@ -42,7 +44,7 @@ def prepare_network(api: EngineClient, images: Images, plan: Plan, owner: int | 
     if existing is None:
         created_at = clock.now().isoformat()
         recorded = fill_symbols(plan, symbols)
-        for record in list_records(api, plan.name):
+        for record in list_records(api, root, plan.name):
             # Only the network was removed. The cluster predates this process.
             created_at = record.created_at
             owner = None
@@ -52,26 +54,26 @@ def prepare_network(api: EngineClient, images: Images, plan: Plan, owner: int | 
     return symbols
 
 
-def replace_record(api: EngineClient, images: Images, plan: Plan) -> None:
+def replace_record(api: EngineClient, root: Path, images: Images, plan: Plan) -> None:
     """Record the nodes and the specification of a plan."""
-    existing = _require_record(api, plan.name)
+    existing = _require_record(api, root, plan.name)
     check_names_free(api, plan)
     _check_ports_free(api, unrecorded_nodes(plan, existing))
     resolved = fill_symbols(plan, _resolve_symbols(images, plan))
-    _write_record(api, plan.name, dump_amended_record(resolved, existing))
+    _write_record(api, root, plan.name, dump_amended_record(resolved, existing))
 
 
-def update_record(api: EngineClient, name: str, /, **changes: Any) -> None:
-    _write_record(api, name, record_to_json(replace(_require_record(api, name), **changes)))
+def update_record(api: EngineClient, root: Path, name: str, /, **changes: Any) -> None:
+    _write_record(api, root, name, record_to_json(replace(_require_record(api, root, name), **changes)))
 
 
-def _require_record(api: EngineClient, name: str) -> Record:
-    for record in list_records(api, name):
+def _require_record(api: EngineClient, root: Path, name: str) -> Record:
+    for record in list_records(api, root, name):
         return record
     raise cluster_deleted_error(name)
 
 
-def _write_record(api: APIClient, name: str, record: str) -> None:
+def _write_record(api: APIClient, root: Path, name: str, record: str) -> None:
     """Store a record in the labels of a new volume, and remove older ones."""
     record_labels = labels.record_labels(name, record)
     with engine_errors(f"store the record for {name}"):
@@ -85,6 +87,7 @@ def _write_record(api: APIClient, name: str, record: str) -> None:
         if not stored or stored[latest]["Labels"].get(labels.RECORD) != record_labels[labels.RECORD]:
             _create_record_volume(api, name, latest + 1, record_labels)
             latest += 1
+        store_record_copy(root, name, record)
         # Remove older record volumes, including any left by a command that was killed at this point.
         for volume in (stored[number] for number in stored if number < latest):
             with suppress(NotFound):

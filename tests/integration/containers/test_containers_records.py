@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+import redis
 
 from tests.support.commands.rigs import open_rig, roles
 from tests.support.engine.containers import docker_cli, image_of
@@ -37,6 +38,33 @@ def stored(containers):
     return {**labels, GENERATION: str(number)}, record_volume_name(containers.name, number)
 
 
+def lose_record(containers):
+    """Prune the record volume, and do without its copy, as another user of the engine has to."""
+    docker_cli("volume", "rm", *containers.records())
+    (containers.command.root / f".{containers.name}.in-containers").unlink()
+
+
+def test_a_password_and_settings_outlive_pruning(containers):
+    containers.ok("--nodes", 1)
+    containers.ok("set", "timeout=77")
+    containers.ok("set", "--generate-password")
+    (port,) = containers.ports()
+    docker_cli("volume", "rm", *containers.records())
+    containers.ok("stop")
+    containers.ok("start")
+    assert "77" in containers.ok("call", "CONFIG", "GET", "timeout")
+
+    containers.ok("set", "hz=20")
+    lose_record(containers)
+    containers.ok("stop")
+    docker_cli("rm", containers.node(0))
+    containers.error(4, "login-differs", "start")
+    containers.ok("set", "--generate-password")
+    containers.ok("start")
+    with redis.Redis(port=port, protocol=2) as client, pytest.raises(redis.AuthenticationError):
+        client.ping()
+
+
 @pytest.mark.sampled("pruned")
 @pytest.mark.parametrize("record", ["kept", "pruned"])
 def test_members_outlive_pruning(grown, record):
@@ -45,7 +73,7 @@ def test_members_outlive_pruning(grown, record):
     docker_cli("rm", *before)
     docker_cli("network", "rm", grown.network_name)
     if record == "pruned":
-        docker_cli("volume", "rm", *grown.records())
+        lose_record(grown)
     assert len(grown.listed()["nodes"]) == 3
     grown.ok("create", "--nodes", 3)
     after = grown.json("wait")["nodes"]
@@ -56,7 +84,7 @@ def test_members_outlive_pruning(grown, record):
 @pytest.mark.thorough
 def test_a_lost_record_is_read_from_the_network_and_the_new_nodes(grown):
     before = grown.listed()
-    docker_cli("volume", "rm", *grown.records())
+    lose_record(grown)
     assert grown.listed() == before
     assert len(grown.json("create", "--nodes", 3)["nodes"]) == 3
 

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import docker
 import psutil
@@ -236,15 +235,8 @@ def targets_of(exposed: ExposedCluster) -> dict[str, list[tuple[str, int]]]:
     }
 
 
-def before_28(engine: docker.DockerClient) -> None:
-    version: Any = engine.version()["Version"]
-    if int(version.partition(".")[0]) >= 28:
-        pytest.skip(f"measured with engines before 28, and this is {version}")
-
-
 @one_for_each_row
 def test_a_neighbour_reaches_nothing(exposed: ExposedCluster) -> None:
-    before_28(exposed.containers.engine)
     with neighbour() as namespace:
         targets = targets_of(exposed)
         outcomes = probe_from(namespace, [each for route in targets.values() for each in route])

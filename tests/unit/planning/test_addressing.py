@@ -25,10 +25,10 @@ from valkey_bootstrap.planning.addressing import (
 from valkey_bootstrap.planning.announce_strategy import (
     announcement_notes,
     announcement_warnings,
-    blocks_routed_access,
     choose_announcement,
     neighbours_needed,
 )
+from valkey_bootstrap.planning.port_exposure import blocks_routed_access
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import Engine, EngineLocation, Host, ResolvedAddress, ServerInfo, Site
@@ -400,7 +400,11 @@ def test_every_route_reaches_the_container_or_a_published_port(strategy: Strateg
     [
         (Engine("local", "20.10.24"), STRATEGIES),
         (Engine("nested", "27.5.1"), STRATEGIES),
-        (Engine("local", "28.0.0"), ()),
+        (Engine("local", "28.0.0"), ("gateway", "host-name")),
+        (Engine("local", "28.2.0"), STRATEGIES),
+        (Engine("local", "28.3.2"), STRATEGIES),
+        (Engine("local", "28.3.3"), ("gateway", "host-name")),
+        (Engine("nested", "29.0.0"), ("gateway",)),
         (Engine("local", "4.3.1", product="podman"), ("fixed-address", "client-address")),
     ],
 )
@@ -418,6 +422,30 @@ def test_neighbours_are_blocked_where_the_engine_lets_them_in(strategy: Strategy
         assert more == ["other machines on your network may reach the cluster's ports, unless a firewall blocks them"]
     else:
         assert not more
+
+
+@pytest.mark.parametrize(
+    ("engine", "fields"),
+    [
+        (Engine("local", "29.0.0"), {"announce": "gateway"}),
+        (Engine("local", "29.0.0"), {"announce_host": "me.lan"}),
+        (Engine("nested", "5.8.2", product="podman"), {}),
+    ],
+)
+def test_a_gateway_that_cannot_have_the_ttl_needs_a_password(engine, fields):
+    site = Site("docker", (Host("h"),), NEW, engine=engine, names={"me.lan": MAPPED})
+    with pytest.raises(UsageError, match="open to your network segment without a password"):
+        choose_announcement(ClusterSpec(**fields), site)
+    spec = ClusterSpec(user="default", **fields)
+    assert not blocks_routed_access(choose_announcement(spec, site), engine, spec.announce)
+
+
+@pytest.mark.parametrize(("version", "clients"), [("28.5.2", "all containers"), ("29.0.0", "containers on valkey-net")])
+def test_the_default_gateway_needs_no_password(version, clients):
+    engine = Engine("nested", version)
+    chosen = choose_announcement(ClusterSpec(), Site("docker", (Host("h"),), NEW, engine=engine))
+    (note,) = announcement_notes(chosen, ClusterSpec(), engine)
+    assert clients in note
 
 
 @pytest.mark.parametrize("place", ["local", "rootless"])

@@ -131,12 +131,12 @@ class PrunedEngine:
         self.network_labels = labels
 
 
-def test_a_new_network_for_an_old_cluster_says_when_the_cluster_was_created() -> None:
+def test_a_new_network_for_an_old_cluster_says_when_the_cluster_was_created(tmp_path: Path) -> None:
     plan = planned()
     before = network_labels(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
     engine = PrunedEngine(node_labels(before, plan.nodes[0]))
     api = cast("APIClient", engine)
-    prepare_network(api, Images(lambda: api), plan, os.getpid())
+    prepare_network(api, tmp_path, Images(lambda: api), plan, os.getpid())
     assert engine.network_labels == before
 
 

@@ -208,10 +208,10 @@ def test_subnets_of_this_machine_can_be_used_for_planning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "major"), [("28.2.2", 28), ("20.10.24+dfsg1", 20), ("4.9.3", 4), ("", 0), ("dev", 0)]
+    ("version", "numbers"), [("28.2.2", (28, 2, 2)), ("20.10.24+dfsg1", (20, 10, 24)), ("", ()), ("dev", ())]
 )
-def test_the_major_version_of_an_engine(version: str, major: int) -> None:
-    assert Engine("local", version).major == major
+def test_the_version_of_an_engine(version, numbers):
+    assert Engine("local", version).version_numbers == numbers
 
 
 @pytest.mark.parametrize(
