@@ -293,7 +293,7 @@ def test_a_compose_file_with_a_password_for_each_node(image, tmp_path):
     port = free_block(2)
     flags = ("--per-node", "--nodes", 2, "--replicas", 1, "--base-port", port, "--password-file", "unread")
     with composed(exported(*flags), tmp_path):
-        assert "master_link_status:up" in ask(port + 1, "INFO", "replication", password=PASSWORD)
+        assert ask(port + 1, "INFO", "replication", password=PASSWORD)["master_link_status"] == "up"
         with redis.Redis(port=port, protocol=2) as client, pytest.raises(redis.AuthenticationError):
             client.ping()
 
