@@ -125,7 +125,7 @@ def _password_or_variable(line: PasswordLine | None) -> str | None:
 
 def pop_login(flags: dict[str, Any]) -> Login:
     """Pop the authentication settings of a new cluster from `flags`."""
-    from valkey_bootstrap.operations.security.protection import Login
+    from valkey_bootstrap.operations.security.protection import Login, is_protected
 
     config: ConfigFile | None = flags["config"]
     acl_file = flags.pop("acl_file")
@@ -138,21 +138,16 @@ def pop_login(flags: dict[str, Any]) -> Login:
     login = Login(password, generate, acl, file_error=line.error if line else None)
     if config is not None and acl is None:
         config.refuse_if_required("ACL file", "pass that file with --acl-file")
-    if config is not None and not _is_protected(login):
+    if config is not None and not is_protected(login):
         config.refuse_if_required("password", "pass --password-file or --generate-password")
     return login
 
 
-def _is_protected(login: Login) -> bool:
-    from valkey_bootstrap.operations.security.acl_file import leaves_default_open
-
-    has_closed_acl = login.acl is not None and not leaves_default_open(login.acl)
-    return login.password is not None or login.generate or has_closed_acl
-
-
 def image_defaults(login: Login) -> dict[str, bool]:
     """Return the `defaults` for `read_spec` in the image. It needs no password, but one protects the bus, too."""
-    if not os.environ.get(_PASSWORD_OPTIONAL) or _is_protected(login):
+    from valkey_bootstrap.operations.security.protection import is_protected
+
+    if not os.environ.get(_PASSWORD_OPTIONAL) or is_protected(login):
         return {}
     # Compose and CI services turn a secret that is not set into an empty value.
     for name in _LOGIN_VARIABLES:

@@ -13,14 +13,14 @@ from valkey_bootstrap.planning.addressing import Announcement
 from valkey_bootstrap.planning.site import Engine
 
 _FIRST_FILTERING_VERSION = (28, 0, 0)
-"""Earlier versions of Docker let routed packets through to every published port (moby/moby#45610)."""
+"""Before this version, Docker lets routed packets through to every published port (moby/moby#45610)."""
 
 _LOSES_FILTER_FROM = (28, 2, 0)
 _KEEPS_FILTER_FROM = (28, 3, 3)
 """The versions in between lose their filter when firewalld is reloaded (CVE-2025-54388)."""
 
 _FIRST_FORWARDING_VERSION = (29, 0, 0)
-"""Earlier versions of Docker have a proxy between the ports on a gateway and the containers of other networks."""
+"""Before this version, Docker has a proxy between the ports on a gateway and the containers of other networks."""
 
 GATEWAY_STRATEGIES = ("gateway", "host-name")
 """These publish data and bus ports on a gateway, where no engine filters."""

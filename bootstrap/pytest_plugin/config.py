@@ -75,11 +75,14 @@ class ProjectConfig:
 
     def require_protections(self, login: Login) -> None:
         """Raise `UsageError` if `read` has used a server's configuration file that requires more than this login."""
-        if self._used_file is None or login.acl is not None:
+        from valkey_bootstrap.operations.security.protection import is_protected
+
+        if self._used_file is None:
             return
         fixture = "from the fixture `valkey_cluster_login`"
-        self._used_file.refuse_if_required("ACL file", f"return a `Login(acl=...)` {fixture}")
-        if login.password is None and not login.generate:
+        if login.acl is None:
+            self._used_file.refuse_if_required("ACL file", f"return a `Login(acl=...)` {fixture}")
+        if not is_protected(login):
             self._used_file.refuse_if_required("password", f"return a password {fixture}")
 
     def defer(self, error: UsageError) -> InvalidFields:

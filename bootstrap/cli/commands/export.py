@@ -208,7 +208,7 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
     values["name"] = next(iter(names), default or None)
     config = choose_config({**flags, "name": values["name"], "runtime": None}, ctx)
     if config is not None:
-        config.refuse_if_required("ACL file", "add the users to the exported file yourself")
+        config.refuse_if_required("ACL file", "use `create` with --acl-file instead")
         values["config"] = replace(config, generates_password=False).restrict_to({"name", *fields})
     spec, explicit_fields = read_spec(values, ctx.output)
     if spec.user is None and _asks_for_password(flags, config):
