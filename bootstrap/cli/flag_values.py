@@ -17,6 +17,7 @@ from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import read_text
 from valkey_bootstrap.config.password_file import PasswordLine, read_password_file
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
+from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, merge_renames
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
@@ -69,7 +70,7 @@ def read_spec(
             settings, setting_problems = _parse_settings(name, values[name])
             problems += setting_problems
             if isinstance(file_values.get(name), dict):
-                settings = file_values[name] | settings
+                settings = _add_settings(file_values[name], settings)
             values[name] = settings
 
     try:
@@ -92,15 +93,23 @@ def _precedence(flags: Mapping[str, Any], name: str) -> int:
 
 
 def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
-    settings = {}
+    settings: dict[str, str] = {}
     problems = []
     for assignment in assignments:
         key, equals_sign, value = assignment.partition("=")
         if equals_sign:
-            settings[key.strip().lower()] = value
+            settings = _add_settings(settings, {key.strip().lower(): value})
         else:
             problems.append(Problem(field, f"{key!r} has no value", "use KEY=VALUE"))
     return settings, problems
+
+
+def _add_settings(settings: dict[str, Any], added: dict[str, str]) -> dict[str, Any]:
+    """Return the settings of both. Added values replace the others, except that renamed commands accumulate."""
+    merged = settings | added
+    if RENAME_SETTING in settings and RENAME_SETTING in added:
+        merged[RENAME_SETTING] = merge_renames(str(settings[RENAME_SETTING]), added[RENAME_SETTING])
+    return merged
 
 
 def _read_password(file: Path | None) -> PasswordLine | None:

@@ -40,11 +40,9 @@ _GROUPS: Mapping[str, Mapping[str, str]] = {
     "run": _CREATION_GROUPS,
     "serve": _CREATION_GROUPS,
     "export": {
-        "Compose and Kubernetes": "--nodes --primaries --replicas --set",
+        "Compose and Kubernetes": "--nodes --primaries --replicas --set --insecure",
         "Compose": f"--per-node --base-port --mode {_SENTINEL}",
-        "Kubernetes": (
-            "--image --memory --module --storage --storage-class --single-machine --openshift --insecure --tool-image"
-        ),
+        "Kubernetes": ("--image --memory --module --storage --storage-class --single-machine --openshift --tool-image"),
         **_DEFAULT_GROUPS,
     },
     "set": {

@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.quoting import quote_arg
-from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, rename_problems
+from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, join_renames, rename_problems
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, RESERVED_AT_CREATION
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 
@@ -41,7 +40,7 @@ def spec_fields(directives: Sequence[Directive]) -> dict[str, Any]:
     settings: dict[str, str] = {}
     modules: list[str] = []
     for _, name, args in directives:
-        value = _join_rename(args) if name == RENAME_SETTING else " ".join(args)
+        value = join_renames(args) if name == RENAME_SETTING else " ".join(args)
         if name == "loadmodule":
             modules.append(" ".join(map(_quote_module_arg, args)))
         elif name in REPEATED_SETTINGS and value and settings.get(name):
@@ -65,7 +64,7 @@ def _refuse_restrictions(directives: Sequence[Directive]) -> None:
         if directive.name == RENAME_SETTING:
             if len(directive.args) != 2:
                 raise directive.error(f"{RENAME_SETTING} needs a command and its new name", 'to disable it, add ""')
-            for problem in rename_problems(_join_rename(directive.args)):
+            for problem in rename_problems(join_renames(directive.args)):
                 raise directive.error(problem.message, problem.hint)
         elif directive.name == "user" and not _only_authenticates(directive.args):
             hint = "move the `user` lines to a file of their own, and pass it with --acl-file"
@@ -77,17 +76,17 @@ def _refuse_restrictions(directives: Sequence[Directive]) -> None:
 
 
 def _only_authenticates(args: Sequence[str]) -> bool:
-    """Return whether a ``user`` line is for the default user, and disables it or leaves it all permissions."""
+    """Return whether a ``user`` line is for the default user, and leaves it enabled with all permissions."""
     if list(args[:1]) != [DEFAULT_USER]:
         return False
     rules = {rule.lower() for rule in args[1:] if not rule.startswith(_PASSWORD_PREFIXES)}
     permissions = {_ALL_PERMISSIONS.get(rule, rule) for rule in rules.difference(_USER_FLAGS)}
-    return "on" not in rules or permissions == set(_ALL_PERMISSIONS.values())
+    return "on" in rules and permissions == set(_ALL_PERMISSIONS.values())
 
 
 def _is_open_user(args: Sequence[str]) -> bool:
     has_password = any(rule.startswith(_PASSWORD_PREFIXES) for rule in args)
-    return {"on", "nopass"} <= set(map(str.lower, args)) and not has_password
+    return "nopass" in map(str.lower, args) and not has_password
 
 
 def required_protections(directives: Sequence[Directive]) -> dict[Protection, Directive]:
@@ -123,10 +122,6 @@ def _last_lines(directives: Sequence[Directive]) -> Mapping[str, Directive]:
 def _enables_tls(directives: Sequence[Directive]) -> bool:
     port = _last_lines(directives).get("tls-port")
     return port is not None and port.args[:1] != ["0"]
-
-
-def _join_rename(args: Sequence[str]) -> str:
-    return " ".join(arg if re.fullmatch(r"[\w.-]+", arg) else quote_arg(arg) for arg in args)
 
 
 def _quote_module_arg(arg: str) -> str:

@@ -96,7 +96,8 @@ def _validate_options(spec: ClusterSpec, options: KubernetesOptions) -> None:
         raise UsageError(message, code="only-for-clusters")
     if client_auth(spec.settings) == "yes":
         message = f"{CLIENT_AUTH_SETTING}=yes would reject the probes and the Job in Kubernetes"
-        raise SpecError([Problem("settings", message, f"use {CLIENT_AUTH_SETTING}=optional, or omit it")])
+        hint = f"use {CLIENT_AUTH_SETTING}=optional or no; in a valkey.conf with tls-port, yes is the default"
+        raise SpecError([Problem("settings", message, hint)])
     if not spec.name[0].isalpha():
         raise UsageError(f"{spec.name!r} is not a valid Kubernetes Service name", hint="start the name with a letter")
     if max(replica_counts(spec)) >= len(ascii_lowercase):

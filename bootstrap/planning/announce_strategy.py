@@ -337,6 +337,14 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
     return tuple(warnings)
 
 
+def open_gateway_warnings(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
+    """Return a warning for an existing cluster that `choose_announcement` would refuse, as after an engine upgrade."""
+    if spec.user is not None or spec.insecure or not has_open_gateway(announcement, engine, spec.announce):
+        return ()
+    remedy = f"set one: `valkey-bootstrap set {spec.name} --generate-password`"
+    return (f"the ports are open to your network segment without a password; {remedy}",)
+
+
 def _open_ports_warning(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> str:
     warning = f"the ports are open to the network of {announcement.address}"
     if spec.user is None:

@@ -12,6 +12,7 @@ from valkey_bootstrap.planning.announce_strategy import (
     announcement_notes,
     announcement_warnings,
     choose_announcement,
+    open_gateway_warnings,
 )
 from valkey_bootstrap.planning.build_common import (
     bind_warnings,
@@ -163,7 +164,8 @@ def _make_choices(spec: ClusterSpec, site: Site, retained: RetainedChoices | Non
         spec.name, spec.nodes, site.engine.taken_subnets, networks=site.engine.networks
     )
     notes = announcement_notes(announcement, spec, site.engine)
-    return _ClusterChoices(replace(retained, announcement=announcement, network=network), notes)
+    warnings = open_gateway_warnings(announcement, spec, site.engine)
+    return _ClusterChoices(replace(retained, announcement=announcement, network=network), notes, warnings)
 
 
 def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:

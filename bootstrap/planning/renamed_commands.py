@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 
 from valkey_bootstrap.errors import Problem
-from valkey_bootstrap.planning.quoting import split_args
+from valkey_bootstrap.planning.quoting import quote_arg, split_args
 
 RENAME_SETTING = "rename-command"
 
@@ -28,6 +29,19 @@ def split_renames(value: str) -> list[tuple[str, str]]:
     """Return each command with its new name, which is "" for a disabled one. Raises `ValueError` for other text."""
     args = [arg.decode() for arg in split_args(value.encode())]
     return list(zip(args[::2], args[1::2], strict=True))
+
+
+def join_renames(args: Iterable[str]) -> str:
+    return " ".join(arg if re.fullmatch(r"[\w.-]+", arg) else quote_arg(arg) for arg in args)
+
+
+def merge_renames(first: str, second: str) -> str:
+    """Return the renames of both values. If both have a command, the second wins."""
+    try:
+        renames = {command.upper(): name for command, name in (*split_renames(first), *split_renames(second))}
+    except ValueError:
+        return f"{first} {second}"  # `rename_problems` reports it
+    return join_renames(arg for rename in renames.items() for arg in rename)
 
 
 def rename_problems(value: str) -> Iterator[Problem]:

@@ -123,7 +123,12 @@ _COMMON_PARAMS = (
     help="Let the nodes of a shard share a machine, as required on kind and minikube.",
 )  # fmt: skip
 @click.option("--openshift", is_flag=True, default=None, help="Omit user IDs, since OpenShift assigns its own.")
-@click.option("--insecure", is_flag=True, default=None, help="Let the file work without a password.")
+@click.option(
+    "--insecure",
+    is_flag=True,
+    default=None,
+    help="Omit the default password, and the TTL in Compose.",
+)
 @click.option("--tool-image", metavar="IMAGE", help=f"Image of this tool.  [default: {TOOL_IMAGE}]")
 @options.auth_options
 @options.location_options
@@ -201,6 +206,9 @@ def _check_format_flags(kind: str) -> None:
 
 def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> ClusterSpec:
     """Build the spec of the exported cluster. Only `fields` are read from the flags and the file."""
+    acl_variable = options.env_var("acl_file")
+    if os.environ.get(acl_variable):
+        raise UsageError(f"the file cannot have the users of {acl_variable}", hint="unset it, or use `create`")
     names, default = pop_clusters({**flags, "config": None})
     reject_multiple_clusters(names)
     # An omitted boolean flag must not override the configuration file.
@@ -221,8 +229,11 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
 def _asks_for_password(flags: dict[str, Any], config: ConfigFile | None) -> bool:
     if config is not None and (config.generates_password or "password" in config.required):
         return True
+    if flags["password_file"] is not None:
+        return True
     # A password in the environment may belong to another cluster.
-    return flags["password_file"] is not None or bool(os.environ.get(PASSWORD_VARIABLE) and not flags["insecure"])
+    generates = click.BOOL(os.environ.get(options.env_var("generate_password")) or False)
+    return bool(generates or PASSWORD_VARIABLE in os.environ) and not flags["insecure"]
 
 
 async def _check_existing(spec: ClusterSpec, flags: dict[str, Any], ctx: CliContext, *, has_mode: bool) -> None:

@@ -80,4 +80,4 @@ def _refuse_temporary_changes(script: Script) -> None:
         if b"requirepass" in map(bytes.lower, line.args[2::2]):
             flag = "--generate-password or --password-file"
         reason = f"has {command.decode()} on line {line.number}, which a restart would undo"
-        raise script.source_error(reason, f"remove that line, and create the cluster with {flag}")
+        raise script.source_error(reason, f"remove that line; create the cluster with {flag}, or change it with `set`")

@@ -31,7 +31,7 @@ from valkey_bootstrap.operations.security.protection import (
     with_stored_credentials,
     write_configuration,
 )
-from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users, replace_admin_passwords
+from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users, restore_admin_access
 from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
@@ -122,7 +122,7 @@ async def _set_while_stopped(ctx: ManagedContext, password: str | None, preview:
         plan = await ctx.plan_with(user=user, insecure=False)
         await cluster.runtime.amend(plan)
     cluster = await with_stored_credentials(await cluster.refreshed())
-    await replace_admin_passwords(cluster)
+    await restore_admin_access(cluster, ctx.reporter)
     await write_configuration(plan, cluster, ctx.clients.only(()), extra_nodes=cluster.record.programs)
     return cluster
 
@@ -197,7 +197,11 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
             await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
             # This pending state ends as soon as the record has a user.
             await ctx.store_state(replace(ctx.stored, first_password=True))
-            await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
+            require: Command = ("CONFIG", "SET", "requirepass", new)
+            if ACL_FILE in stored.files:
+                # That setting would outlast a rotation, and look like a manual password after `CONFIG REWRITE`.
+                require = ("ACL", "SETUSER", DEFAULT_USER, "resetpass", f"#{hash_password(new)}")
+            await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new), require])
             await _save_users(cluster, clients)
             plan = await ctx.plan_with(user=DEFAULT_USER, insecure=False)
             await runtime.amend(plan)

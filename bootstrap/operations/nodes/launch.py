@@ -140,7 +140,7 @@ async def _is_ready(clients: Clients, name: str) -> bool:
     except Unreachable as error:
         if error.code == "login-failed":
             # The server has just started with the stored password. Only an ACL file can set a different one.
-            error.cli_hint = ACL_PASSWORD_HINT
+            error.cli_hint = f"{ACL_PASSWORD_HINT}; if the cluster had none, run `stop`, and pass it to `set`"
             raise
         return False
     # A server that is still loading its data replies with an error, and is not ready.

@@ -15,7 +15,7 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import find_nodes_without_aof, inspect_data
 from valkey_bootstrap.operations.nodes.file_recovery import recreate_containers
 from valkey_bootstrap.operations.nodes.persistence import AOF, persist_to_disk
-from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users
+from valkey_bootstrap.operations.security.rewritten_users import keep_rewritten_users, refuse_opening_sentinels
 from valkey_bootstrap.planning.server_config import relies_on_snapshots
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
@@ -29,8 +29,10 @@ async def before_start(ctx: ManagedContext, names: Collection[str], *, disposabl
     starting = [name for name in names if name not in ctx.running]
     if not ctx.is_first_start:
         await recreate_containers(ctx, starting)
-        if await keep_rewritten_users(ctx.deployment, starting):
-            ctx.secrets = None  # they have an ACL file now
+        await refuse_opening_sentinels(ctx.deployment, starting)
+        were_unreadable = not ctx.deployment.record.programs.keys() >= set(starting)
+        if await keep_rewritten_users(ctx.deployment, starting) or were_unreadable:
+            ctx.secrets = None  # they include the users in the nodes' files
     # This rejects a wrong password, and renews expired certificates.
     await ctx.load_secrets(starting)
     if not disposable:

@@ -58,7 +58,7 @@ def test_a_password_and_settings_outlive_pruning(containers):
     lose_record(containers)
     containers.ok("stop")
     docker_cli("rm", containers.node(0))
-    containers.error(4, "login-differs", "start")
+    containers.error(4, "unknown-password", "start")
     containers.ok("set", "--generate-password")
     containers.ok("start")
     with redis.Redis(port=port, protocol=2) as client, pytest.raises(redis.AuthenticationError):

@@ -10,7 +10,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.support.commands.rigs import KEYS, every_mode, open_rig
+from tests.support.commands.rigs import KEYS, every_mode, open_rig, port_of
 from tests.support.prerequisites import VERSIONS, find_server
 from tests.support.raw_client import ask
 from valkey_bootstrap import blocking
@@ -320,13 +320,18 @@ def test_a_rewritten_configuration_keeps_its_users_and_its_password(rig, tmp_pat
     assert "will be lost" not in rig.stderr("stop")
     rig.ok("start")
     assert (ask(first, "ACL", "USERS"), ask(second, "ACL", "USERS")) == (["default"], ["app", "default"])
+    ask(first, "ACL", "SETUSER", "later", "on", "(+get ~a*)")
+    ask(first, "CONFIG", "REWRITE")
+    rig.kill(rig.node(0))
+    rig.ok("start")
+    assert ask(first, "ACL", "USERS") == ["default", "later"]
 
     with connect(first) as client:
         client.config_set("requirepass", "own")
         client.config_rewrite()
     rig.ok("stop")
-    stderr = rig.error(4, "login-differs", "start")
-    assert f"the password in the valkey.conf of {rig.node(0)}," in stderr
+    stderr = rig.error(4, "unknown-password", "start")
+    assert f"the valkey.conf of {rig.node(0)} has a password" in stderr
     assert f"set {rig.name} --password-file FILE" in stderr
     assert not rig.running()
     (tmp_path / "password").write_text("own")
@@ -334,6 +339,33 @@ def test_a_rewritten_configuration_keeps_its_users_and_its_password(rig, tmp_pat
     rig.ok("start")
     assert (count_accepting_nodes(rig), count_accepting_nodes(rig, "app")) == (0, 1)
     assert ask(first, "DBSIZE", password="own") == KEYS
+
+
+def test_a_rewritten_restriction_that_locks_the_tool_out_can_be_undone(processes):
+    processes.ok("--nodes", 1)
+    (port,) = processes.ports()
+    ask(port, "ACL", "SETUSER", "default", "-@dangerous", "+config")
+    ask(port, "CONFIG", "REWRITE")
+    processes.ok("stop")
+    processes.error(4, "unknown-password", "start")
+    assert "default gets its permissions back" in processes.stderr("set", "--generate-password")
+    processes.ok("start")
+
+
+def test_a_start_does_not_drop_the_password_of_a_sentinel(processes):
+    group = processes.in_mode("sentinel")
+    group.ok("--sentinels", 1, "--replicas", 0)
+    (port,) = [port_of(node) for node in group.nodes() if node["role"] == "sentinel"]
+    with connect(port) as client:
+        client.execute_command("ACL", "SETUSER", "default", ">own")
+        client.execute_command("SENTINEL", "FLUSHCONFIG")
+    group.ok("stop")
+    assert "--sentinel-auth" in group.error(4, "unknown-password", "start")
+    group.ok("set", "--generate-password")
+    group.ok("set", "--sentinel-auth")
+    group.ok("start")
+    with connect(port) as client, pytest.raises(redis.AuthenticationError):
+        client.ping()
 
 
 @pytest.mark.sampled("sentinel")

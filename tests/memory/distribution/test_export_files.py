@@ -99,8 +99,16 @@ def test_a_protection_that_the_file_would_lack_is_refused(command, tmp_path, mon
     assert message in command.fails(2, "export", "--format", *flags.split())
 
 
+def test_the_environment_can_ask_for_a_password_but_not_for_users(command, monkeypatch):
+    export = ("export", "--format", "compose", "--audience", "network")
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_GENERATE_PASSWORD", "1")
+    assert "VALKEY_PASSWORD" in command.ok(*export)
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_ACL_FILE", "users.acl")
+    assert "cannot have the users" in command.fails(2, *export)
+
+
 def test_each_renamed_command_has_its_own_line(command):
-    setting = ("--set", 'rename-command=KEYS "" DEBUG hidden')
+    setting = ("--set", 'rename-command=keys "" DEBUG ""', "--set", "rename-command=DEBUG hidden")
     manifests = command.ok("export", "--format", "kubernetes", *setting)
     assert 'rename-command KEYS ""\n    rename-command DEBUG hidden\n' in manifests
     services = yaml.safe_load(command.ok("export", "--format", "compose", "--per-node", *setting))["services"]

@@ -64,7 +64,9 @@ def test_values_are_read_as_a_server_reads_them(tmp_path, written, value):
 
 def test_what_only_looks_like_a_comment(tmp_path):
     file = tmp_path / "valkey.conf"
-    file.write_text('syslog-ident #1\nproc-title-template "{title} # a"\nuser default off #5e88\nport 6379 # ignored\n')
+    file.write_text(
+        'syslog-ident #1\nproc-title-template "{title} # a"\nuser default on #5e88 ~* &* +@all\nport 6379 # ignored\n'
+    )
     assert read_config(file).fields == {"settings": {"syslog-ident": "#1", "proc-title-template": "{title} # a"}}
 
 
@@ -75,7 +77,6 @@ def test_what_only_looks_like_a_comment(tmp_path):
         ("aclfile users.acl", ["ACL file"]),
         ("user default on >a allkeys allchannels allcommands", ["password"]),
         ("user default on nopass >a ~* &* +@all", ["password"]),
-        ("user default off", ["password"]),
         ("tls-port 0\ntls-auth-clients optional", ["TLS"]),
         ("user default on nopass sanitize-payload ~* &* +@all", []),
         ('requirepass a\nrequirepass ""', []),
@@ -142,6 +143,7 @@ def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
         ("user default on nopass ~* &* +@all -keys", "line 1: the permissions of a user cannot be applied"),
         ("user default on >a ~app:* &* +@all", "line 1: the permissions of a user cannot be applied"),
         ("hz 20\nuser app on >a ~* &* +@all", "line 2: the permissions of a user cannot be applied"),
+        ("user default off", "line 1: the permissions of a user cannot be applied"),
         ("port 0\nunixsocket /run/valkey.sock", "line 1: port 0 turns TCP off"),
         ("include missing.conf", "missing.conf` cannot be read: No such file"),
     ],

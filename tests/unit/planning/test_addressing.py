@@ -27,6 +27,7 @@ from valkey_bootstrap.planning.announce_strategy import (
     announcement_warnings,
     choose_announcement,
     neighbours_needed,
+    open_gateway_warnings,
 )
 from valkey_bootstrap.planning.port_exposure import blocks_routed_access
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
@@ -437,6 +438,7 @@ def test_a_gateway_that_cannot_have_the_ttl_needs_a_password(engine, fields):
     with pytest.raises(UsageError, match="open to your network segment without a password"):
         choose_announcement(ClusterSpec(**fields), site)
     spec = ClusterSpec(user="default", **fields)
+    assert open_gateway_warnings(choose_announcement(spec, site), ClusterSpec(**fields), engine)
     assert not blocks_routed_access(choose_announcement(spec, site), engine, spec.announce)
 
 

@@ -123,6 +123,6 @@ def _is_waiting_to_sync(replica: ServerView, primary: ServerView, *, delayed: bo
 async def _store_role(ctx: ManagedContext, node: PlannedNode, record: PrimaryRecord) -> None:
     """Write a server's role to its config file, which is used when Docker itself starts the container."""
     if await keep_rewritten_users(ctx.deployment, [node.name]):
-        ctx.secrets = None  # they have an ACL file now
+        ctx.secrets = None  # they include the users in the nodes' files
     files = await node_files(ctx, node, record)
     await ctx.deployment.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})

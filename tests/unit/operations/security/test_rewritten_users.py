@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.operations.security.rewritten_users import parse_users, users_to_keep
+from valkey_bootstrap.operations.security.rewritten_users import StoredUsers, parse_users, users_to_keep
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, hash_password
 
 OPEN = {"default": UNRESTRICTED_RULES}
@@ -12,6 +12,10 @@ def admin(*passwords):
     return {"default": AclRules.for_admin(passwords)}
 
 
+def restricted(rule):
+    return {"default": AclRules((*UNRESTRICTED_RULES.tokens, rule))}
+
+
 @pytest.mark.parametrize(
     ("config", "generated", "users"),
     [
@@ -19,7 +23,8 @@ def admin(*passwords):
         (f'requirepass "old"\nuser default on #{hash_password("new")} ~* &* +@all', OPEN, admin("new")),
         (r'requirepass "caf\xc3\xa9"', OPEN, admin("café")),
         ('requirepass ""', OPEN, OPEN),
-        ('requirepass "old"', admin("new"), admin("new")),
+        ('requirepass "old"', admin("old", "new"), admin("old", "new")),
+        ('requirepass "own"', admin("stored"), admin("own")),
     ],
 )
 def test_user_lines_come_before_requirepass(config, generated, users):
@@ -32,6 +37,8 @@ def test_user_lines_come_before_requirepass(config, generated, users):
         (OPEN, [], OPEN),
         (admin("own"), [], None),
         ({"default": DISABLED_RULES}, [], None),
+        (restricted("-keys"), [], restricted("-keys")),
+        (restricted("-@dangerous"), [], None),
         (OPEN, ["stored"], admin("stored")),
         (admin("old"), ["new", "old"], admin("new", "old")),
         (admin("stored", "own"), ["stored"], admin("stored", "own")),
@@ -39,4 +46,4 @@ def test_user_lines_come_before_requirepass(config, generated, users):
     ],
 )
 def test_a_node_neither_loses_a_password_nor_locks_the_tool_out(saved, passwords, kept):
-    assert users_to_keep(saved, "default", passwords) == kept
+    assert users_to_keep(StoredUsers(OPEN, saved), "default", passwords) == kept
