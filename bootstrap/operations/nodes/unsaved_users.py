@@ -85,9 +85,11 @@ async def warn_of_lost_users(
     cluster: ManagedDeployment, stopping: Clients, reporter: Reporter, *, dry_run: bool = False
 ) -> None:
     """Warn about the user changes that servers lose when they stop. A dry run does not back them up."""
-    affected = {
-        name: users for name, users in (await compare_users_per_node(cluster, stopping)).items() if users.changed
-    }
+    by_node, errors = await run_per_node(stopping.names, lambda name: compare_users(cluster, name, stopping))
+    locked = sorted(name for name, error in errors.items() if error.code == "login-failed")
+    if locked:
+        reporter.warn(f"authentication fails on {listing(locked, 3)}: a manual password is lost unless it was saved")
+    affected = {name: by_node[name] for name in stopping.names if name in by_node and by_node[name].changed}
     if not affected:
         return
     advice = f"to keep such changes, first run `valkey-bootstrap set {cluster.name} --keep-users`"

@@ -1,6 +1,7 @@
 """Keeps the users that `CONFIG REWRITE` has written to a configuration file, which this tool is about to overwrite.
 
-They move to the node's ACL file, as if `ACL SAVE` had stored them. Sentinels also run that command, in every failover.
+Sentinels also run that command, in every failover. The users move to the node's ACL file, from which later
+configuration files are generated; see `protection.FROM_REWRITE`.
 """
 
 from __future__ import annotations
@@ -89,10 +90,15 @@ def _is_rewritten(config: bytes) -> bool:
 
 def _lacks_permissions(stored: StoredUsers, admin: str) -> bool:
     """Return whether a rewrite has taken permissions from the admin user that this tool needs."""
-    permissions = stored.saved.get(admin, UNRESTRICTED_RULES).permissions
-    if permissions == stored.generated.get(admin, UNRESTRICTED_RULES).permissions:
-        return False
-    return not set(ALL_PERMISSIONS) <= set(permissions) or not _LOCKING_RULES.isdisjoint(permissions)
+    before = stored.generated.get(admin, UNRESTRICTED_RULES)
+    after = stored.saved.get(admin, UNRESTRICTED_RULES)
+    # Rules that were narrow before have passed a server's check, which only lists them differently.
+    return _is_narrow(after) and not _is_narrow(before)
+
+
+def _is_narrow(rules: AclRules) -> bool:
+    permissions = set(rules.permissions)
+    return not permissions.issuperset(ALL_PERMISSIONS) or not permissions.isdisjoint(_LOCKING_RULES)
 
 
 def with_admin_passwords(users: Users, admin: str, passwords: Sequence[str]) -> Users:

@@ -383,6 +383,18 @@ def healthy_container(*args: str) -> Iterator[str]:
         yield name
 
 
+def test_a_stopped_container_gets_a_password(image):
+    (recipe,) = re.findall(r"`(docker run [^`]*) < FILE`", (PROJECT / "docs/reference/image.md").read_text())
+    with healthy_container(image, "--nodes", "1") as name:
+        docker_cli("exec", name, "valkey-bootstrap", "cli", "SET", "key", "value")
+        docker_cli("stop", name)
+        argv = recipe.replace("from valkey", f"from {name}").replace(TAG, image).split()
+        for _ in range(2):
+            subprocess.run(argv, input=b"own\n", capture_output=True, timeout=60, check=True)
+        with healthy_container("--volumes-from", name, "--env", "VALKEY_BOOTSTRAP_PASSWORD=own", image) as new:
+            assert docker_cli("exec", new, "valkey-bootstrap", "cli", "GET", "key") == "value\n"
+
+
 def only_repair(stdout: str, cause: str) -> str:
     """Return the repair of a diagnosis in which all errors have this cause."""
     diagnosis = json.loads(stdout)

@@ -329,7 +329,7 @@ def test_a_rewritten_configuration_keeps_its_users_and_its_password(rig, tmp_pat
     with connect(first) as client:
         client.config_set("requirepass", "own")
         client.config_rewrite()
-    rig.ok("stop")
+    assert "a manual password is lost unless it was saved" in rig.stderr("stop")
     stderr = rig.error(4, "unknown-password", "start")
     assert f"the valkey.conf of {rig.node(0)} has a password" in stderr
     assert f"set {rig.name} --password-file FILE" in stderr

@@ -47,3 +47,8 @@ def test_user_lines_come_before_requirepass(config, generated, users):
 )
 def test_a_node_neither_loses_a_password_nor_locks_the_tool_out(saved, passwords, kept):
     assert users_to_keep(StoredUsers(OPEN, saved), "default", passwords) == kept
+
+
+def test_an_admin_user_with_few_permissions_is_not_a_lockout():
+    written, listed = restricted("-@dangerous"), restricted("-@admin")
+    assert users_to_keep(StoredUsers(written, listed), "default", []) == listed
