@@ -109,7 +109,7 @@ def test_invalid_seed_data_costs_no_cluster(project):
 @pytest.mark.only("process")
 def test_hints_about_a_loaded_file_do_not_lead_to_a_replacement(project):
     Path("more.txt").write_text("CONFIG SET timeout 5\nACL SETUSER app")
-    stderr = project.stderr(*RUN, "valkey-bootstrap", "load", "more.txt")
+    stderr = project.stderr(*RUN, "valkey-bootstrap load more.txt")
     assert "create the cluster with --set KEY=VALUE" in stderr
     assert "create the cluster with --acl-file FILE" in stderr
     assert "valkey-bootstrap set" not in stderr

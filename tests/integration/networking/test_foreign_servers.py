@@ -68,7 +68,7 @@ def test_no_command_mistakes_another_server_for_a_stopped_one(rig, foreign_at, t
     assert in_use_by(foreign) in rig.error(5, "stopped", "call", "FLUSHALL")
     assert in_use_by(foreign) in rig.error(4, "not-healthy", "save", tmp_path / "backup")
     assert in_use_by(foreign) in rig.error(4, "not-healthy", "load", seed)
-    assert in_use_by(foreign) in rig.error(4, "not-healthy", "set", "--generate-password")
+    rig.ok("set", "--generate-password")  # it changes only files: the fixture checks what the other server receives
     assert f"{in_use_by(foreign)} (server-port-taken)" in rig("doctor", "--quick").stdout
     assert "free the port" in rig.fails(4, "load", seed)
     for command in (["export", rig.name], ["status", "-o", "url"], ["status", "-o", "env"], ["status", "--quiet"]):
