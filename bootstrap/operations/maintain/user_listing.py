@@ -51,7 +51,7 @@ class User:
 
 async def list_users(cluster: ManagedDeployment, running: Clients) -> tuple[User, ...]:
     """Return the stored users and the users of running nodes. Manually changed users show their new rules."""
-    by_node = await compare_users_per_node(cluster, running)
+    by_node, _ = await compare_users_per_node(cluster, running)
     rules: dict[str, AclRules] = {}
     for users in by_node.values():
         rules = {**users.saved, **rules}
