@@ -210,7 +210,7 @@ def _lockout_error(cluster: ManagedDeployment, names: Sequence[str]) -> Conflict
         f"the {CONFIG_FILE} of {listing(names, 3)} has a password or a restriction for the user {admin} that would lock"
         " this tool out, and a start must not drop it",
         code="unknown-password",
-        hint=f"{_set_password_hint(cluster)}; then run {cluster.command('start')}",
+        hint=f"{_set_password_hint(cluster)}, which also lifts such a restriction; then run {cluster.command('start')}",
     )
 
 

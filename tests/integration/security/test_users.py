@@ -347,7 +347,7 @@ def test_a_rewritten_restriction_that_locks_the_tool_out_can_be_undone(processes
     ask(port, "ACL", "SETUSER", "default", "-@dangerous", "+config")
     ask(port, "CONFIG", "REWRITE")
     processes.ok("stop")
-    processes.error(4, "unknown-password", "start")
+    assert "also lifts such a restriction" in processes.error(4, "unknown-password", "start")
     assert "default gets its permissions back" in processes.stderr("set", "--generate-password")
     processes.ok("start")
 
