@@ -12,7 +12,7 @@ import pytest
 
 CONFIG_LABEL_KEY = pytest.StashKey[str]()
 _NOTES_KEY = pytest.StashKey[list[str]]()
-_WARNINGS_KEY = pytest.StashKey[list[tuple[str, str]]]()
+_WARNINGS_KEY = pytest.StashKey[list[str]]()
 _KEPT_KEY = pytest.StashKey[dict[str, "KeptEntry"]]()
 
 
@@ -29,18 +29,18 @@ class KeptEntry(TypedDict, total=False):
     state_root_flag: str
 
 
-def warn(config: pytest.Config, message: str, test: str = "") -> None:
+def warn(config: pytest.Config, message: str) -> None:
     """Queue a warning for the summary. pytest imports modules when it records one, which a test may have mocked."""
-    config.stash.setdefault(_WARNINGS_KEY, []).append((message, test))
+    config.stash.setdefault(_WARNINGS_KEY, []).append(message)
 
 
 def flush_warnings(config: pytest.Config) -> None:
     """Pass the queued warnings to pytest. `warnings.warn` would raise if warnings are treated as errors."""
     queued = config.stash.get(_WARNINGS_KEY, [])
     config.stash[_WARNINGS_KEY] = []
-    for message, test in queued:
+    for message in queued:
         warning = warnings.WarningMessage(pytest.PytestWarning(message), pytest.PytestWarning, __file__, 0)
-        details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
+        details = {"warning_message": warning, "when": "runtest", "nodeid": "", "location": None}
         config.hook.pytest_warning_recorded.call_historic(kwargs=details)
 
 
