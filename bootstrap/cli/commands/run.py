@@ -99,6 +99,7 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     or in the environment is ignored. --reuse cannot be combined with --name.
 
     Exits with the command's exit code, with 126 or 127 if it cannot be run, or with 128 + N if signal N terminated it.
+    Exits with 5 if no client reached the cluster, while a new one used keys on localhost:6379.
     """
     ctx = CliContext(flags)
     compat = _prepare_compat_run(flags, ctx.output)
@@ -115,13 +116,12 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     from valkey_bootstrap import api
     from valkey_bootstrap.cli.run_cluster import ClusterProvider
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+    from valkey_bootstrap.operations.observe.wrong_server import detect_wrong_server
 
     embedded = api.make_spec(None, {})
     defaults = {"name": embedded.name, "base_port": embedded.base_port, **image_defaults(login)}
     spec, explicit_fields = read_spec(flags, ctx.output, defaults)
-    # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
-    ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
-    ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
+    ctx.signal_handler.signals = _signals_to_forward()
     if reuse and flags["name"] is not None:
         _decline_reuse(ctx.output)
         reuse = False
@@ -147,11 +147,12 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
                 environment |= _make_run_cluster(provided, spec.state_root).as_env()
                 if compat is not None:
                     environment |= await stack.enter_async_context(compat.following(provided.result))
-                code = await _run_child(child, provided, cluster, environment, ctx)
+                async with detect_wrong_server(provided.result.deployment):
+                    code = await _run_child(child, provided, cluster, environment, ctx)
         except BootstrapError as failure:
             if not code:
                 raise
-            # Deleting the cluster failed. Keep the child's exit code.
+            # The command has failed too. Keep its exit code.
             signals.print_error(failure, ctx.output)
         return code
 
@@ -183,6 +184,12 @@ def _apply_config(flags: dict[str, Any], ctx: CliContext) -> ConfigFile | None:
         # Tests must neither empty the development cluster nor collide with its ports.
         flags["config"] = config.for_another_cluster()
     return config
+
+
+def _signals_to_forward() -> tuple[signal.Signals, ...]:
+    """Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working."""
+    ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
+    return tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
 
 
 def _decline_reuse(output: OutputOptions) -> None:

@@ -140,7 +140,7 @@ class NodeClient(Protocol):
     """The same after authentication, for a check that queries the server."""
 
     marks_traffic: bool = False
-    """Whether each connection identifies itself in `MONITOR`; see `own_traffic`."""
+    """Whether each connection identifies itself to `run`; see `own_traffic`."""
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
         """Send commands in one round trip, and return their replies in order. Raises `Unreachable`."""

@@ -339,5 +339,8 @@ if __name__ == "__main__":
     poll_less_often()
     _serve(socket.socket(fileno=int(sys.argv[1])))
     from valkey_bootstrap.cli import main
+    from valkey_bootstrap.operations.observe import wrong_server
 
+    # Other workers use keys on the default port, which would fail a `run` whose command needs no server.
+    wrong_server.DEFAULT_BASE_PORT = int(os.environ.get("WATCHED_PORT", "1"))
     _fast_exit(main())

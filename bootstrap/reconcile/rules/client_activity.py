@@ -1,0 +1,61 @@
+"""Tells from two samples of a server's statistics what its clients have done in between."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from valkey_bootstrap.reconcile.rules.commands import Command
+
+SAMPLE_COMMANDS: tuple[Command, ...] = (("INFO", "server"), ("INFO", "stats"), ("INFO", "commandstats"))
+"""Each requests one section, because servers before 7.0 accept only one."""
+
+_RUN_ID = re.compile(r"^run_id:(\w+)", re.MULTILINE)
+_CONNECTIONS = re.compile(r"^total_connections_received:(\d+)", re.MULTILINE)
+_CALLS = re.compile(r"^cmdstat_(\S+):calls=(\d+)(?:.*,rejected_calls=(\d+))?", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """What a server has counted. Counters are comparable only within the same `run_id`.
+
+    Args:
+        calls: command -> how often it was sent. That includes rejected calls, such as those that got `MOVED`.
+    """
+
+    run_id: str
+    connections: int
+    calls: Counter[str]
+
+
+def parse_activity(info: str) -> Activity | None:
+    """Parse the joined replies to `SAMPLE_COMMANDS`. Return None if they lack the counters."""
+    run_id = _RUN_ID.search(info)
+    connections = _CONNECTIONS.search(info)
+    if run_id is None or connections is None:
+        return None
+    calls = Counter({command: int(count) + int(rejected or 0) for command, count, rejected in _CALLS.findall(info)})
+    return Activity(run_id[1], int(connections[1]), calls)
+
+
+def activity_between(before: Activity | None, after: Activity | None) -> Activity | None:
+    """Return what was counted between two samples. Return None if one is missing, or the server has restarted."""
+    if before is None or after is None or before.run_id != after.run_id:
+        return None
+    return Activity(after.run_id, after.connections - before.connections, after.calls - before.calls)
+
+
+def has_new_client(activity: Activity) -> bool:
+    """Return whether any connection did more than take a sample. Each sample has a connection of its own.
+
+    Concurrent test runs sample the same server, so there may be more such connections than the last one.
+    """
+    has_only_samples = activity.calls["info"] == activity.connections * len(SAMPLE_COMMANDS)
+    return activity.connections > 1 and not has_only_samples
+
+
+def is_unused(activities: Mapping[str, Activity | None], mark: str) -> bool:
+    """Return whether it is certain that every connection to these nodes has sent the command `mark` once."""
+    return all(each is not None and each.connections == each.calls[mark] for each in activities.values())

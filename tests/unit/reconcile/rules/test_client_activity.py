@@ -1,0 +1,46 @@
+"""What two samples of a server's statistics say about its clients."""
+
+from collections import Counter
+
+import pytest
+
+from valkey_bootstrap.reconcile.rules.client_activity import (
+    Activity,
+    activity_between,
+    has_new_client,
+    is_unused,
+    parse_activity,
+)
+
+
+def test_redirected_calls_count_and_old_servers_lack_them():
+    info = (
+        "run_id:abc\r\ntotal_connections_received:7\r\n"
+        "cmdstat_get:calls=2,usec=9,usec_per_call=4.50\r\n"
+        "cmdstat_client|list:calls=1,usec=9,usec_per_call=9.00,rejected_calls=3,failed_calls=1\r\n"
+    )
+    assert parse_activity(info) == Activity("abc", 7, Counter({"get": 2, "client|list": 4}))
+    assert parse_activity("NOAUTH Authentication required.") is None
+
+
+@pytest.mark.parametrize(
+    ("connections", "info_calls", "expected"),
+    [
+        pytest.param(1, 3, False, id="the second sample"),
+        pytest.param(1, 40, False, id="a monitor with an old connection"),
+        pytest.param(4, 12, False, id="concurrent runs"),
+        pytest.param(2, 3, True, id="a client"),
+        pytest.param(3, 5, True, id="clients that begin with INFO"),
+        pytest.param(2, 40, True, id="a client and a monitor"),
+    ],
+)
+def test_new_clients(connections, info_calls, expected):
+    assert has_new_client(Activity("abc", connections, Counter(info=info_calls))) == expected
+
+
+def test_a_restarted_node_may_have_been_used():
+    before = Activity("abc", 5, Counter(mark=1))
+    assert is_unused({"a": activity_between(before, Activity("abc", 7, Counter(mark=3)))}, "mark")
+    assert not is_unused({"a": activity_between(before, Activity("abc", 8, Counter(mark=3)))}, "mark")
+    assert not is_unused({"a": activity_between(before, Activity("def", 7, Counter(mark=3)))}, "mark")
+    assert not is_unused({"a": activity_between(before, None)}, "mark")
