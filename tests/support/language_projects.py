@@ -1,6 +1,5 @@
 """Projects in Go or Node.js, as a reader makes them from a page or an example."""
 
-import os
 import re
 import shutil
 from dataclasses import dataclass
@@ -53,7 +52,6 @@ class Project:
         path = self.directory / file
         assert old in path.read_text()
         path.write_text(path.read_text().replace(old, new))
-        backdate(path)
 
     def assert_changed_seed_data_fails(self):
         self.edit("seed.txt", "stock:tea 10", "stock:tea 4242")
@@ -84,17 +82,9 @@ def _variables(output):
     return variables
 
 
-def backdate(path):
-    """Go caches no result that depends on a file from the last two seconds."""
-    modified = path.stat().st_mtime - 60
-    os.utime(path, (modified, modified))
-
-
 def copy_example(name, directory):
     """Return the command that tests it."""
     shutil.copytree(EXAMPLES / name, directory, ignore=shutil.ignore_patterns("node_modules"))
-    for file in ("seed.txt", "valkey.toml"):
-        backdate(directory / file)
     return command_in_readme(directory)
 
 
@@ -103,7 +93,6 @@ def copy_page(name, directory):
     for file, text in documented_files(f"integrations/{name}.md").items():
         (directory / file).parent.mkdir(parents=True, exist_ok=True)
         (directory / file).write_text(text)
-        backdate(directory / file)
     blocks = SHELL_BLOCK.findall((PROJECT / f"docs/integrations/{name}.md").read_text())
     return [block.splitlines()[-1] for block in blocks]
 

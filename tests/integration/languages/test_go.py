@@ -24,6 +24,8 @@ GO_MODULES = {
 }
 """A dependency of the example -> its directory in .programs/go-modules."""
 
+DEBUG_BUILD = "-gcflags='-N -l'"
+
 
 @pytest.fixture(scope="module")
 def go_cache(tmp_path_factory):
@@ -66,7 +68,7 @@ def page_project(reader, directory, go):
     write_go_mod(directory)
     (directory / "stock_test.go").unlink()
     (directory / "valkey.toml").write_text(STANDALONE)
-    return Project(reader, directory, "go test -count=1 -v ./...", go)
+    return Project(reader, directory, "go test -v ./...", go)
 
 
 def test_the_page_prints_the_helper_of_the_example():
@@ -77,8 +79,7 @@ def test_the_page_prints_the_helper_of_the_example():
 def check_go_project(project, packages):
     assert project.run("gofmt -l . && go vet ./...") == ""
     project.run_in_parallel(packages)
-    project.assert_a_rerun_reuses(packages, GOFLAGS="-p=2 -count=1")
-    assert project.run().count("(cached)") == packages
+    project.assert_a_rerun_reuses(packages)
     assert "valkey-bootstrap cli -c kept-" in project.assert_changed_seed_data_fails()
 
 
@@ -89,10 +90,8 @@ def test_the_go_example(reader, directory, go):
 
     one_package = "go test ./orders"
     project.edit("seed.txt", "4242", "10")
-    project.run(one_package)
-    assert "(cached)" in project.run(one_package)
     project.edit("valkey.toml", "nodes = 6", 'name = "dev"')
-    assert "(cached)" not in project.run(one_package, VALKEY_BOOTSTRAP_NAME="dev")
+    project.run(one_package, VALKEY_BOOTSTRAP_NAME="dev")
     project.edit("valkey.toml", 'name = "dev"', 'mode = "standalone"')
     inherited = {"VALKEY_CLUSTER_NODES": "127.0.0.1:1"}
     assert "VALKEY_CLUSTER_NODES is not set" in project.run(one_package, passes=False, **inherited)
@@ -113,13 +112,19 @@ func TestIt(t *testing.T) {
 """
 
 
-def test_changed_seed_data_also_fails_a_go_test_without_a_reset(reader, directory, go):
-    copy_example("go_shop", directory)
-    (directory / "shop_test.go").write_text(GO_TEST_WITHOUT_RESET)
-    project = Project(reader, directory, "go test .", go)
-    project.run()
-    assert "(cached)" in project.run()
-    project.assert_changed_seed_data_fails()
+@pytest.mark.parametrize("flag", ["", DEBUG_BUILD])
+def test_no_result_is_cached(page_project, flag):
+    """Go itself notices only the files that a test opens."""
+    page_project.write({
+        "valkey.toml": STANDALONE + 'from = "../seed.txt"',
+        "../seed.txt": "SET stock:tea 10",
+        "shop_test.go": GO_TEST_WITHOUT_RESET,
+        "other/other_test.go": PRINTS_ENVIRONMENT,
+    })  # fmt: skip
+    for _ in range(2):
+        assert "(cached)" not in page_project.run(f"go test {flag} ./...")
+    page_project.edit("../seed.txt", "10", "4242")
+    assert "4242" in page_project.run(f"go test {flag} ./...", passes=False)
 
 
 GO_TEST_WITH_TWO_SLOTS = """package shop
@@ -151,7 +156,7 @@ def test_the_go_line_without_the_helper_is_never_cached(reader, directory, go):
 def test_a_password_and_tls(reader, directory, go, runtime_variables):
     (command,) = copy_page("go", directory)
     write_go_mod(directory)
-    project = Project(reader, directory, f"{command} -count=1", go | runtime_variables)
+    project = Project(reader, directory, command, go | runtime_variables)
     config, client = security_lines("go")
     project.edit("valkey.toml", "nodes = 6\n", f"nodes = 6\n{config}")
     project.edit("stock_test.go", '\t"os"\n', '"os"; "crypto/x509"; "strings"\n')
@@ -159,8 +164,6 @@ def test_a_password_and_tls(reader, directory, go, runtime_variables):
     for _ in range(2):
         assert "ok  \texample.com/shop" in project.run()
 
-
-DEBUG_BUILD = "-gcflags='-N -l'"
 
 PRINTS_ENVIRONMENT = """package shop
 import ("fmt"; "os"; "strings"; "testing"; _ "example.com/shop/internal/valkeytest")

@@ -20,10 +20,7 @@ import (
 	"testing"
 )
 
-const (
-	configFile   = "valkey.toml"
-	roleVariable = "VALKEYTEST_ROLE" // tells a copy of the test binary why it was started
-)
+const roleVariable = "VALKEYTEST_ROLE" // tells a copy of the test binary why it was started
 
 // Reset heals all faults, and restores the seed data.
 func Reset(t testing.TB) {
@@ -48,18 +45,30 @@ func Fault(t testing.TB, args ...string) {
 // Run runs a command of valkey-bootstrap on this package's cluster, and returns its stdout.
 func Run(t testing.TB, args ...string) string {
 	t.Helper()
-	b, err := startBatchOnce()
+	batch, err := startBatchOnce()
 	if err != nil {
 		t.Fatal(err)
 	}
-	stdout, err := b.run(args...)
-	if err != nil {
+	batch.mutex.Lock()
+	defer batch.mutex.Unlock()
+	var reply struct {
+		ExitCode       int `json:"exit_code"`
+		Stdout, Stderr string
+	}
+	json.NewEncoder(batch.stdin).Encode(args) // the missing reply reports an error
+	if err := batch.receive(&reply); err != nil {
 		t.Fatal(err)
 	}
-	return stdout
+	if reply.ExitCode != 0 {
+		t.Fatalf("valkey-bootstrap %q exited with %d:\n%s", args, reply.ExitCode, reply.Stderr)
+	}
+	return reply.Stdout
 }
 
 func init() {
+	// Without this log, go test caches no result. It cannot tell whether the seed data or the server has changed.
+	os.Args = slices.DeleteFunc(os.Args, func(arg string) bool { return strings.HasPrefix(arg, "-test.testlogfile=") })
+
 	role := "tests"
 	if slices.Contains(os.Args, "-test.fuzzworker") {
 		role = "fuzz worker" // workers run in parallel, so each needs a cluster
@@ -186,23 +195,6 @@ func (p *process) receive(reply any) error {
 	return json.Unmarshal(line, reply)
 }
 
-func (p *process) run(args ...string) (string, error) {
-	p.mutex.Lock()
-	defer p.mutex.Unlock()
-	var reply struct {
-		ExitCode       int `json:"exit_code"`
-		Stdout, Stderr string
-	}
-	json.NewEncoder(p.stdin).Encode(args) // the missing reply reports an error
-	if err := p.receive(&reply); err != nil {
-		return "", err
-	}
-	if reply.ExitCode != 0 {
-		return "", fmt.Errorf("valkey-bootstrap %q exited with %d:\n%s", args, reply.ExitCode, reply.Stderr)
-	}
-	return reply.Stdout, nil
-}
-
 var startBatchOnce = sync.OnceValues(func() (*process, error) {
 	config, err := findConfig()
 	if err != nil {
@@ -211,44 +203,21 @@ var startBatchOnce = sync.OnceValues(func() (*process, error) {
 	command := exec.Command("valkey-bootstrap", "batch")
 	command.Dir = filepath.Dir(config)
 	command.Stderr = os.Stderr
-	batch, err := start(command)
-	if err != nil {
-		return nil, err
-	}
-	return batch, trackSeedData(batch)
+	return start(command)
 })
 
-// trackSeedData opens the seed files, so that go test discards a cached result once they change.
-func trackSeedData(batch *process) error {
-	stdout, err := batch.run("reset", "--json")
-	if err != nil {
-		return err
-	}
-	var result struct{ Sources []string }
-	if err := json.Unmarshal([]byte(stdout), &result); err != nil {
-		return err
-	}
-	for _, source := range result.Sources {
-		if file, err := os.Open(source); err == nil { // a source may be a server
-			file.Close()
-		}
-	}
-	return nil
-}
-
-// findConfig also reads the file, so that go test discards a cached result once it changes.
 func findConfig() (string, error) {
 	directory, err := os.Getwd()
 	if err != nil {
 		return "", err
 	}
 	for {
-		config := filepath.Join(directory, configFile)
-		if _, err := os.ReadFile(config); !errors.Is(err, os.ErrNotExist) {
+		config := filepath.Join(directory, "valkey.toml")
+		if _, err := os.Stat(config); !errors.Is(err, os.ErrNotExist) {
 			return config, err
 		}
 		if directory == filepath.Dir(directory) {
-			return "", fmt.Errorf("no %s in the package's directory or above it", configFile)
+			return "", errors.New("no valkey.toml in the package's directory or above it")
 		}
 		directory = filepath.Dir(directory)
 	}
