@@ -60,7 +60,8 @@ class CompatRun:
             return
         with tempfile.TemporaryDirectory(prefix="valkey-bootstrap-") as directory:
             async with follow_commands(server.deployment, server.plan, self._report):
-                yield {REPORTS_ENV_VAR: directory}
+                # The Node.js helper may start its next `run` with these variables, after this one has ended.
+                yield {REPORTS_ENV_VAR: directory} if self.is_requested else {}
             await collect_reports(Path(directory), self._report)
         self._has_run = True
 

@@ -3,12 +3,13 @@
 
 const { spawn, spawnSync } = require("node:child_process");
 const { Socket } = require("node:net");
-const { basename } = require("node:path");
 const { createInterface } = require("node:readline");
 const { Duplex } = require("node:stream");
+const { runInThisContext } = require("node:vm");
 const { MessageChannel, Worker, parentPort, receiveMessageOnPort, workerData } = require("node:worker_threads");
 
 const START_TIMEOUT_MS = 600_000; // the first start may pull an image
+const COMMAND = /^\*\d+\r\n\$(?!4\r\nquit)/i; // a client may still quit after `release`
 const COMMAND_OF_RUN = `
   require("node:fs").writeSync(1, JSON.stringify({ env: process.env }) + "\\n");
   const batch = require("node:child_process").spawnSync("valkey-bootstrap", ["batch"], { stdio: "inherit" });
@@ -37,14 +38,18 @@ async function reset() {
 // Leaves the cluster to the next test file. One with a fault would not be reused.
 async function release() {
   if (!state.session) return;
+  // These workers load a module only once, so their next file gets the same address and clients.
+  if (process.env.MOCHA_WORKER_ID || globalThis.__vitest_worker__?.config.isolate === false) return reset();
   const { worker } = state.session;
   const healed = cluster("heal");
+  const ended = receive(send(worker, null)).finally(() => worker.terminate());
   state.session = null;
-  if (!state.refused) delete Socket.prototype.write; // a refused client would retry its commands
-  await healed.finally(() => receive(send(worker, null)).then(() => worker.terminate()));
+  delete require.cache[__filename]; // the next file of this process must get a cluster again
+  const [, run] = await Promise.all([healed, ended]);
+  if (run.code !== 0) throw new Error(`valkey-bootstrap ${run.ended}`);
 }
 
-// Lets the tests send commands to another server than their cluster, such as a proxy.
+// Lets the tests send commands to another server than their cluster, such as a proxy. 0 allows Unix sockets.
 function allowPort(port) {
   state.allowedPorts.add(Number(port));
 }
@@ -52,25 +57,50 @@ function allowPort(port) {
 // Gives this process the environment variables that `run` has set or removed.
 function acquire() {
   const { before, after } = (state.session ??= start());
-  for (const name of Object.keys({ ...before, ...after })) {
-    if (!(name in after)) delete process.env[name];
-    else if (after[name] !== before[name]) process.env[name] = after[name];
-  }
+  applyChanges(process.env, before, after);
   Socket.prototype.write = guardedWrite;
+  const realProcess = runInThisContext("process");
+  if (realProcess !== process) changeEnvironmentOfJest(realProcess, before, after);
+}
+
+// Jest gives each test file a copy of `process`, but child processes and workers inherit the real environment.
+// Jest reads that again for the next file, which may not use this helper.
+function changeEnvironmentOfJest(realProcess, before, after) {
+  const { jest } = require("@jest/globals");
+  const { env } = realProcess;
+  applyChanges(env, before, after);
+  const restoreAfterThisFile = () => {
+    if (!jest.isEnvironmentTornDown?.()) return env;
+    Object.defineProperty(realProcess, "env", { value: env, writable: true });
+    applyChanges(env, after, before);
+    if (!state.refused) delete Socket.prototype.write; // a refused client would retry its commands
+    return env;
+  };
+  Object.defineProperty(realProcess, "env", { get: restoreAfterThisFile });
+}
+
+function applyChanges(env, before, after) {
+  for (const name of Object.keys({ ...before, ...after })) {
+    if (!(name in after)) delete env[name];
+    else if (after[name] !== before[name]) env[name] = after[name];
+  }
 }
 
 // An application may still have your development server's address, for example if it was imported before this file.
 function guardedWrite(data, ...rest) {
-  const port = this.remotePort;
-  const isCommand = port && !this.server && /^\*\d+\r\n\$/.test(data?.slice?.(0, 16));
-  if (isCommand && !state.allowedPorts.has(port) && !isClusterPort(port)) {
-    state.refused = true;
-    throw new Error(
-      `port ${port} is not the test cluster: import ${basename(__filename)} before your application, and name its` +
-        ` variable in url_env. If the tests need that server, call allowPort(${port})`,
-    );
-  }
+  const isCommand = this.readable && !this.server && COMMAND.test(data?.slice?.(0, 16)); // stdout is not readable
+  if (isCommand && this.connecting) this.prependOnceListener("connect", () => refuseOtherServer(this.remotePort));
+  else if (isCommand) refuseOtherServer(this.remotePort);
   return Duplex.prototype.write.call(this, data, ...rest);
+}
+
+function refuseOtherServer(port = 0) {
+  if (state.allowedPorts.has(port) || isClusterPort(port)) return;
+  state.refused = true;
+  throw new Error(
+    `${port ? `port ${port}` : "a Unix socket"} is not the test cluster: import valkey.cjs before your application,` +
+      ` name its variable in url_env, and call release last. If the tests need that server, call allowPort(${port})`,
+  );
 }
 
 function isClusterPort(port) {
@@ -125,8 +155,8 @@ function relay({ valkeyReplied }) {
     { cwd: __dirname, stdio: ["pipe", "pipe", "inherit"] },
   );
   const ended = new Promise((resolve) => {
-    run.on("error", (error) => resolve(`cannot be started: ${error.message}`));
-    run.on("close", (code, signal) => resolve(`has exited with ${code ?? signal}: see its output`));
+    run.on("error", (error) => resolve({ ended: `cannot be started: ${error.message}` }));
+    run.on("close", (code, signal) => resolve({ ended: `has exited with ${code ?? signal}: see its output`, code }));
   });
   run.stdin.on("error", () => {}); // the missing reply reports it
   const replies = createInterface({ input: run.stdout })[Symbol.asyncIterator]();
@@ -134,7 +164,7 @@ function relay({ valkeyReplied }) {
     if (input === null) run.stdin.end();
     else run.stdin.write(input);
     const line = await replies.next();
-    port.postMessage(line.done ? { ended: await ended } : JSON.parse(line.value));
+    port.postMessage(line.done ? await ended : JSON.parse(line.value));
     port.close();
     Atomics.store(valkeyReplied, 0, 1);
     Atomics.notify(valkeyReplied, 0);

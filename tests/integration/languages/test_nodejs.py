@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import socket
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.support.language_projects import (
     scripts_guide_line,
     security_lines,
 )
+from tests.support.network.free_ports import can_bind, free_block
 from valkey_bootstrap import blocking
 
 
@@ -23,6 +25,7 @@ def page_project(reader, directory):
     """The files of the page, with a standalone server and no test."""
     copy_page("nodejs", directory)
     (directory / "stock.test.js").unlink()
+    shutil.rmtree(directory / "__tests__")
     project = Project(reader, directory, "node main.cjs", prepare_node(reader))
     project.write({"valkey.toml": STANDALONE + 'from = "seed.txt"', "package.json": "{}"})
     return project
@@ -53,7 +56,7 @@ def test_the_node_js_example_with_containers(reader, directory, runtime_variable
 
 @pytest.mark.slow
 def test_the_node_js_page(reader, directory):
-    _, command = copy_page("nodejs", directory)
+    _, command, _ = copy_page("nodejs", directory)
     shutil.copy(directory / "stock.test.js", directory / "second.test.js")
     project = Project(reader, directory, command, prepare_node(reader) | {"VITEST_MAX_WORKERS": "2"})
     assert "4 passed" in project.run_in_parallel(2)
@@ -61,8 +64,27 @@ def test_the_node_js_page(reader, directory):
     project.assert_changed_seed_data_fails()
 
 
+def test_the_jest_test_of_the_page(reader, directory):
+    _, _, command = copy_page("nodejs", directory)
+    (directory / "stock.test.js").unlink()
+    project = Project(reader, directory, command, prepare_node(reader))
+    project.write({"package.json": "{}"})
+    for _ in range(2):
+        assert "1 passed, 1 total" in project.run()
+    project.assert_changed_seed_data_fails()
+
+
+def test_the_line_for_a_fixed_address(reader, directory, default_ports):
+    port = 6379 if can_bind(6379) else free_block(1)  # the developer may have a server there
+    line = scripts_guide_line("--port 6379").replace("6379", str(port))
+    project = Project(reader, directory, line, prepare_node(reader))
+    project.write({"package.json": json.dumps({"scripts": {"test": f"valkey-bootstrap wait localhost:{port}"}})})
+    for _ in range(2):
+        project.run()
+
+
 def test_the_lines_that_wrap_npm_test(reader, directory):
-    simplest, _ = copy_page("nodejs", directory)
+    simplest, _, _ = copy_page("nodejs", directory)
     script = 'echo "$VALKEY_URL and redis://${CACHE_HOST-$REDIS_HOST}:${CACHE_PORT-$REDIS_PORT}."'
     (directory / "package.json").write_text(json.dumps({"scripts": {"test": script}}))
     project = Project(reader, directory, simplest, prepare_node(reader))
@@ -73,7 +95,7 @@ def test_the_lines_that_wrap_npm_test(reader, directory):
 
 
 def test_a_password_and_tls(reader, directory, runtime_variables):
-    _, command = copy_page("nodejs", directory)
+    _, command, _ = copy_page("nodejs", directory)
     project = Project(reader, directory, command, prepare_node(reader) | runtime_variables)
     config, client = security_lines("nodejs")
     project.edit("valkey.toml", "nodes = 6\n", f"nodes = 6\n{config}")
@@ -162,6 +184,138 @@ def test_another_server_needs_permission(page_project, development):
     output = page_project.run(CACHE_PORT=development["VALKEY_PORT"])
     assert f"call allowPort({development['VALKEY_PORT']})" in output
     assert "+PONG" in output
+
+
+REFUSED_COMMANDS = """
+const { connect } = require("node:net");
+const { once } = require("node:events");
+const { release } = require("./valkey.cjs");
+
+const FLUSHALL = "*1\\r\\n$8\\r\\nFLUSHALL\\r\\n";
+async function write(target, command) {
+  const socket = connect(target);
+  await once(socket, "connect");
+  try { socket.write(command); console.log("sent"); } catch (error) { console.log(error.message); }
+  socket.destroy();
+}
+
+(async () => {
+  process.stdout.write(FLUSHALL);
+  await write(process.env.CACHE_SOCKET, FLUSHALL);
+
+  const connecting = connect(process.env.CACHE_PORT);
+  connecting.write(FLUSHALL);
+  console.log((await once(process, "uncaughtException"))[0].message);
+  connecting.destroy();
+
+  await release();
+  await write(process.env.CACHE_PORT, FLUSHALL);
+  await write(process.env.VALKEY_PORT, FLUSHALL);
+  await write(process.env.VALKEY_PORT, "*1\\r\\n$4\\r\\nQUIT\\r\\n");
+})();
+"""
+
+
+def test_the_guard_covers_unix_sockets_early_writes_and_late_hooks(page_project, development, short_dir):
+    page_project.write({"main.cjs": REFUSED_COMMANDS})
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{short_dir}/dev")
+        listener.listen()
+        output = page_project.run(CACHE_PORT=development["VALKEY_PORT"], CACHE_SOCKET=f"{short_dir}/dev")
+        with listener.accept()[0] as connection:
+            assert connection.recv(100) == b""
+    unix, early, late, released, quits = [line.split(" is not")[0] for line in output.splitlines()[3:]]
+    assert (unix, quits) == ("a Unix socket", "sent")
+    assert early == late == f"port {development['VALKEY_PORT']}" != released != "sent"
+
+
+INHERITING_TEST = """
+const { execFileSync } = require("node:child_process");
+const { once } = require("node:events");
+const { Worker } = require("node:worker_threads");
+const { release } = require("./valkey.cjs");
+
+async function inherits() {
+  const ofChild = execFileSync("sh", ["-c", "printf $REDIS_URL"], { encoding: "utf8" });
+  const code = "require('node:worker_threads').parentPort.postMessage(process.env.REDIS_URL)";
+  const [ofWorker] = await once(new Worker(code, { eval: true }), "message");
+  expect([ofChild, ofWorker]).toEqual([process.env.VALKEY_URL, process.env.VALKEY_URL]);
+  expect(ofChild).not.toBe(process.env.DEVELOPMENT_URL);
+}
+test("it", inherits, 60_000);
+afterAll(release, 60_000);
+afterAll(inherits, 60_000);
+"""
+
+TEST_WITHOUT_HELPER = """
+test("it", async () => {
+  expect(process.env.REDIS_URL).toBe(process.env.DEVELOPMENT_URL);
+  const client = new (require("ioredis"))(process.env.REDIS_URL);
+  expect(await client.get("precious")).toBe("1");
+  client.disconnect();
+});
+"""
+
+
+@pytest.mark.parametrize("command", ["jest --runInBand", "vitest run --globals", "vitest run --globals --pool threads"])
+def test_children_inherit_the_cluster_but_other_files_do_not(page_project, development, command):
+    # Without its cache, Jest ends with the smallest file.
+    page_project.write({"a.test.js": INHERITING_TEST, "b.test.js": INHERITING_TEST, "c.test.js": TEST_WITHOUT_HELPER})
+    assert "3 passed" in page_project.run(f"npx {command}", DEVELOPMENT_URL=development["REDIS_URL"], **development)
+
+
+SHARED_CLIENT_TEST = """
+import { release } from "./valkey.cjs";
+import { client } from "./client.mjs";
+
+AFTER(release);
+it("has the seed data", async () => {
+  if ((await client.decr("stock:tea")) !== 9) throw new Error("no seed data");
+});
+"""
+
+SHARED_CLIENT = """
+import Redis from "ioredis";
+export const client = new Redis(process.env.VALKEY_URL);
+client.on("connect", () => client.stream.unref());
+"""
+
+
+@pytest.mark.parametrize(
+    ("command", "after"),
+    [
+        ("mocha --parallel --jobs 2 --timeout 60000 '*.test.mjs'", "after"),
+        ("vitest run --globals --no-isolate --maxWorkers 1", "afterAll"),
+    ],
+)
+def test_the_files_of_a_worker_can_share_a_client(page_project, command, after):
+    page_project.write({f"{name}.test.mjs": SHARED_CLIENT_TEST.replace("AFTER", after) for name in "abcd"})
+    page_project.write({"client.mjs": SHARED_CLIENT})
+    assert "4 pass" in page_project.run(f"npx {command}")
+
+
+def test_loading_the_helper_after_release_gives_a_cluster_again(page_project):
+    script = """
+        async function file() {
+          const { release } = require("./valkey.cjs");
+          const client = new (require("ioredis"))(process.env.VALKEY_URL);
+          console.log(await client.decr("stock:tea"));
+          await client.quit();
+          await release();
+        }
+        file().then(file);
+    """
+    page_project.write({"main.cjs": script})
+    assert page_project.run().split() == ["9", "9"]
+    output = page_project.run("valkey-bootstrap run --cluster-compat -- node main.cjs")
+    assert output.endswith("2 commands with keys used 1 slot\n")
+
+
+def test_release_throws_if_run_fails(page_project):
+    wrapper = page_project.reader.directory / "bin/valkey-bootstrap"
+    wrapper.write_text(wrapper.read_text().replace("exec ", "") + '[ "$1" != run ] || exit 5\n')
+    page_project.write({"main.cjs": 'require("./valkey.cjs").release();'})
+    assert "valkey-bootstrap has exited with 5" in page_project.run(passes=False)
 
 
 def test_a_node_that_a_test_has_added_is_part_of_the_cluster(page_project):
