@@ -55,7 +55,9 @@ def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> PortBlo
     ports = block_ports(spec.base_port, spec.nodes, use)
     taken = without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
-        raise port_taken_error(taken, hint="choose another --base-port, or omit it to use the next free block")
+        raise port_taken_error(
+            taken, hint="free the port, choose another --base-port, or omit it to use the next free block"
+        )
     return PortBlock(spec.base_port, warning=_ephemeral_warning(ports, site, "--base-port"))
 
 

@@ -36,7 +36,7 @@ async def detect_wrong_server(cluster: Deployment) -> AsyncIterator[None]:
 
     The connections of this package, as for `reset`, do not count as clients of the cluster.
     """
-    has_default_port = any(node.address.port == DEFAULT_BASE_PORT for node in cluster.nodes)
+    has_default_port = any(node.addresses.host.port == DEFAULT_BASE_PORT for node in cluster.nodes)
     other_before = None if has_default_port else await _sample_default_port(cluster)
     if other_before is None:
         yield
@@ -62,8 +62,8 @@ async def detect_wrong_server(cluster: Deployment) -> AsyncIterator[None]:
             f"the command never connected to its {cluster.discovery.noun}, but a new client used keys on"
             f" localhost:{DEFAULT_BASE_PORT} ({listing(sorted(map(str.upper, key_commands)), 3)})",
             code="wrong-server",
-            hint="name the environment variable that the command reads with --url-env; if its address is fixed, stop"
-            f" that server and pass --port {DEFAULT_BASE_PORT}",
+            hint="name the environment variable that it reads with --url-env, or `url_env` in the configuration file;"
+            f" if its address is fixed, stop that server and pass --port {DEFAULT_BASE_PORT}",
         )
 
 

@@ -79,12 +79,13 @@ def full(valkey_cluster):
 def test_met_with_the_client_fixture(valkey_cluster, valkey_cluster_client):
     with valkey_cluster.memory_full(0):
         assert_full(valkey_cluster_client)
+    assert type(valkey_cluster_client) is redis.RedisCluster
 
 def test_met_with_a_client_from_during_the_fault(valkey_cluster, full):
     assert_full(valkey_cluster.client())
 
 def test_met_with_the_address_of_a_node(valkey_cluster, full):
-    address = valkey_cluster.node(0).address
+    address = valkey_cluster.nodes[0].address
     assert_full(redis.Redis(address.host, address.port))
 
 def test_met_with_the_environment(valkey_cluster, full):
@@ -106,6 +107,9 @@ def test_missed_although_earlier_tests_have_connected(valkey_cluster):
     with valkey_cluster.memory_full(valkey_cluster.nodes[0]):
         assert application.set("key", "value")
 
+def test_missed_with_a_client_that_is_not_used(valkey_cluster_client, full):
+    assert application.set("key", "value")
+
 def test_missed_in_a_fixture(full):
     assert application.set("key", "value")
 
@@ -117,19 +121,37 @@ def test_missed_through_the_api(valkey_cluster):
     blocking.attach(valkey_cluster.name, runtime="process", state_root=STATE_ROOT).restart()
     assert application.set("key", "value")
 
+def test_met_on_a_cluster_from_conftest():
+    from conftest import cluster, url
+    with cluster.memory_full(0):
+        assert_full(redis.Redis.from_url(url))
+
 def test_met_by_no_fault_at_all(valkey_cluster):
     assert application.set("key", "value")
+"""
+
+EARLY_CLUSTER = """
+from valkey_bootstrap import blocking
+
+block = blocking.cluster(mode="standalone", runtime="process", state_root={state_root!r})
+cluster = block.__enter__()
+url = cluster.url
+
+def pytest_unconfigure():
+    block.__exit__(None, None, None)
 """
 
 
 def test_a_fault_on_another_cluster_fails_unless_the_test_connects_to_it(suite: Suite, tmp_path: Path) -> None:
     suite.write("test_it.py", f"STATE_ROOT = {str(suite.command.root)!r}\n{FAULTS_ON_ANOTHER_CLUSTER}")
+    with (suite.directory / "conftest.py").open("a") as conftest:
+        conftest.write(EARLY_CLUSTER.format(state_root=str(suite.command.root)))
     elsewhere = ("--state-root", tmp_path / "elsewhere", "--runtime", "process", "--mode", "standalone")
     argv = [*suite.command.argv("run", *elsewhere, "--"), *suite.argv("-W", "ignore")]
     done = subprocess.run(argv, cwd=suite.directory, env=suite.env(), capture_output=True, text=True, check=False)
-    assert "4 failed, 9 passed" in done.stdout, done.stdout + done.stderr
-    assert re.findall(r"^FAILED test_it.py::test_([a-z]+)", done.stdout, re.MULTILINE) == ["missed"] * 4
-    assert len(re.findall(r"^this test disrupts .* `valkey_run_cluster` fixture", done.stdout, re.MULTILINE)) == 4
+    assert "5 failed, 10 passed" in done.stdout, done.stdout + done.stderr
+    assert re.findall(r"^FAILED test_it.py::test_([a-z]+)", done.stdout, re.MULTILINE) == ["missed"] * 5
+    assert len(re.findall(r"^this test disrupts .* `valkey_run_cluster` fixture", done.stdout, re.MULTILINE)) == 5
 
 
 def test_the_fixture_of_run_does_not_empty_a_cluster_whose_data_it_cannot_bring_back(suite: Suite) -> None:
