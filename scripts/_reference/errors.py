@@ -22,7 +22,7 @@ stable across versions, so scripts can rely on them; the wording is not. If `doc
 | 2 | Invalid usage, or an impossible cluster |
 | 3 | Servers cannot be started here: no engine, image, server binary or state directory |
 | 4 | Conflict: a resource belongs to something else, another command holds the lock, or data would be lost |
-| 5 | A server died, rejected a command or was unreachable |
+| 5 | A server died, rejected a command or was unreachable, or the command of `run` used another one |
 | 6 | Timed out before the cluster was ready |
 | 7 | Not healthy (`status --exit-code` and `doctor`), or `run --cluster-compat` found errors |
 | 130, 143 | Interrupted by SIGINT or SIGTERM |

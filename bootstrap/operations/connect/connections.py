@@ -18,6 +18,7 @@ from valkey_bootstrap.reconcile.connections.base import (
     StreamingClient,
     Unreachable,
 )
+from valkey_bootstrap.reconcile.connections.own_traffic import UNMARKED
 from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_NAME_HINT
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
@@ -104,7 +105,7 @@ class Connections:
             await self._clients[address].aclose()
         credentials = self.deployment.logins.get(self.name_of(address), self.deployment.credentials)
         self._clients[address] = await self.deployment.access.with_login(credentials).connect(address)
-        self._clients[address].marks_traffic = False  # these commands are the user's
+        self._clients[address].marks = UNMARKED  # these commands are the user's
         self._opened[address] += 1
         # Sentinels have neither the databases nor the users of the servers.
         is_sentinel = address in self.deployment.sentinels.values()

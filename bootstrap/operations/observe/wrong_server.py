@@ -41,7 +41,8 @@ async def detect_wrong_server(cluster: Deployment) -> AsyncIterator[None]:
     if other_before is None:
         yield
         return
-    cluster = replace(cluster, access=replace(cluster.access, marks_traffic=True))
+    # The mark of the first sample's connection follows that sample, and so stands for the second one's connection.
+    cluster = replace(cluster, access=replace(cluster.access, marks=own_traffic.FOR_MONITOR))
     async with cluster.clients() as clients:
         with clients.without_peer_verification():  # the readiness check has just reached these servers
             nodes_before = await _sample_nodes(clients)

@@ -123,6 +123,8 @@ async def check_permissions(cluster: Deployment, node: str, examples: Sequence[S
         if isinstance(reply, ServerError):
             return
         # The second MULTI is rejected, but it keeps the commands from running if the connection was reopened.
-        rules = parse_missing_rules(await clients.run_raw(node, ("MULTI",), *(line.args for line in examples)))
+        # Without DISCARD, the connection's last commands would be queued too; see `own_traffic`.
+        *replies, _ = await clients.run_raw(node, ("MULTI",), *(line.args for line in examples), ("DISCARD",))
+    rules = parse_missing_rules(replies)
     if rules:
         raise permission_error(node, rules)

@@ -9,6 +9,7 @@ from typing import Any, Protocol, get_args
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
+from valkey_bootstrap.reconcile.connections.own_traffic import UNMARKED, Marks
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 from valkey_bootstrap.reconcile.rules.views import (
@@ -139,8 +140,8 @@ class NodeClient(Protocol):
     verify_member: Callable[[Query], Awaitable[None]] | None = None
     """The same after authentication, for a check that queries the server."""
 
-    marks_traffic: bool = False
-    """Whether each connection identifies itself to `run`; see `own_traffic`."""
+    marks: Marks = UNMARKED
+    """How each connection identifies itself to `run`."""
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
         """Send commands in one round trip, and return their replies in order. Raises `Unreachable`."""

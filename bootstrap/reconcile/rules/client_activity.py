@@ -57,5 +57,5 @@ def has_new_client(activity: Activity) -> bool:
 
 
 def is_unused(activities: Mapping[str, Activity | None], mark: str) -> bool:
-    """Return whether it is certain that every connection to these nodes has sent the command `mark` once."""
+    """Return whether it is certain that each of these nodes got the command `mark` once for each connection."""
     return all(each is not None and each.connections == each.calls[mark] for each in activities.values())
