@@ -62,7 +62,7 @@ def test_a_requested_port_is_taken(processes):
     with socket.create_server(("127.0.0.1", port)):
         error, hint = checked(processes, "--nodes", 1, "--base-port", port)
     assert error.startswith(f"checked: `create` would fail: port {port} is held by ")
-    assert hint.startswith("hint: choose another --base-port")
+    assert hint.startswith("hint: free the port, choose another --base-port")
 
 
 def test_another_directory_has_the_name(processes):
