@@ -191,7 +191,8 @@ def test_the_wheel_beside_the_packages_of_an_application(reader: DocReader, pack
 
     run(sys.executable, "-m", "venv", own.parent)
     run(own / "pip", "install", package, "django", "pytest-django", "pytest-asyncio")
-    before = set(run(own / "pip", "freeze").splitlines())
+    # pytest brings the newest Pygments, and accepts the older one that rich requires.
+    before = set(run(own / "pip", "freeze", "--exclude", "pygments").splitlines())
     run(own / "pip", "install", PROJECT)
     assert before <= set(run(own / "pip", "freeze").splitlines()), "a package of the application was replaced"
     run(own / "pip", "check")
