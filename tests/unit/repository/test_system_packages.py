@@ -56,13 +56,26 @@ def run_tests(machine, stdin=subprocess.DEVNULL, part="processes"):
     subprocess.run(["scripts/test", *part.split()], cwd=machine, env=env, stdin=stdin, timeout=60, check=True)
 
 
-def run_at_terminal(machine, typed):
+def run_as_user(machine, stdin=subprocess.DEVNULL):
+    """Run the first part of CI. Its installer leaves a file, installs the binaries, and fails."""
+    for name in ("mktemp", "realpath", "tar", "touch"):
+        (machine / "bin" / name).symlink_to(shutil.which(name))
+    write_script(machine / "bin/chown", "")
+    write_script(machine / "bin/setpriv", "mkdir -p .pytest_cache/d/skipped; find . >.pytest_cache/d/skipped/ids")
+    write_script(machine / "installer", "touch installing; scripts/programs; touch finished; exit 1")
+    shutil.copytree(PROJECT / ".ci", machine / ".ci")
+    env = {"PATH": str(machine / "bin"), "DPKG_ROOT": str(machine)}
+    argv = [".ci/test-as-user", "copied", "./installer"]
+    subprocess.run(argv, cwd=machine, env=env, stdin=stdin, timeout=60, check=True)
+
+
+def run_at_terminal(machine, typed, run=run_tests):
     """Return what the terminal shows. The script's stdout and stderr go elsewhere."""
     outer, inner = pty.openpty()
     with os.fdopen(outer, "r+b", buffering=0) as screen, os.fdopen(inner, "r+b", buffering=0) as terminal:
         screen.write(typed.encode())
         with os.fdopen(os.open(os.ttyname(inner), os.O_RDONLY | os.O_NOCTTY)) as keyboard:  # as with `</dev/tty`
-            run_tests(machine, keyboard)
+            run(machine, keyboard)
         terminal.write(b"END")
         shown = b""
         while not shown.endswith(b"END"):
@@ -101,6 +114,21 @@ def test_there_is_no_question_if_nothing_would_be_installed(machine, stubs):
     for name, code in stubs.items():
         write_script(machine / "bin" / name, code)
     assert "[y/N]" not in run_at_terminal(machine, "y\n")
+    assert installed(machine) == []
+
+
+def test_ci_installs_after_it_has_copied_the_checkout_and_waits_for_that(machine):
+    run_as_user(machine)
+    copied = (machine / "copied").read_text().splitlines()
+    assert "./scripts/test" in copied
+    assert "./installing" not in copied
+    assert (machine / "finished").exists()
+    assert installed(machine) == ["gcc", "docker-compose"]
+
+
+def test_at_a_terminal_ci_installs_no_package_in_the_background(machine):
+    run_at_terminal(machine, "", run_as_user)
+    assert (machine / "finished").exists()
     assert installed(machine) == []
 
 

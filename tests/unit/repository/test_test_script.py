@@ -19,6 +19,10 @@ APT = """
 can_install_packages() { false; }; are_approved() { false; }; missing_engine_packages() { :; }
 is_unprivileged_root() { [[ -e unprivileged ]]; }
 """
+VENV = """
+root=$PWD venv=$PWD/venv
+ensure_venv() { :; }; ensure_node_modules() { echo node_modules >>calls; }; ensure_niquests() { echo niquests >>calls; }
+"""
 
 
 @pytest.fixture
@@ -30,7 +34,11 @@ def run_script(tmp_path, monkeypatch):
     programs.mkdir(parents=True)
     shutil.copy(PROJECT / "scripts" / "test", scripts)
     shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
-    (scripts / "_venv").write_text("root=$PWD venv=$PWD/venv; ensure_venv() { :; }; ensure_node_modules() { :; }")
+    (scripts / "_venv").write_text(VENV)
+    for directory in ("unit", "memory", "contract", "integration/cli"):
+        (tmp_path / "tests" / directory).mkdir(parents=True)
+    (tmp_path / "tests/unit/test_a.py").touch()
+    (tmp_path / "calls").touch()
     (scripts / "_apt").write_text(APT)
     stubs = {name: f'echo {name} "$@" >>calls' for name in ("lint", "programs", "engine")}
     for name in stubs:
@@ -110,8 +118,43 @@ def test_the_default_run_sets_up_its_servers_and_says_what_it_does(run_script, t
         "Checking format, style, types and imports ...",
         "The checks passed",
         "Running the tests, the slowest first ...",
-        "Run the remaining tests of CI with `scripts/test rest` (about 35 minutes)",
+        "Run the remaining tests of CI with `scripts/test rest`",
     ]
+
+
+@pytest.mark.parametrize("paths", ["tests/unit", "tests/unit/test_a.py tests/memory/"])
+def test_paths_run_in_parallel_without_the_thorough_variants(run_script, paths):
+    done = run_script(paths, nproc="echo 2")
+    assert done.returncode == 0
+    assert done.stdout.startswith("pytest --numprocesses 3 --dist loadgroup ")
+    assert done.stdout.endswith(f" -m not thorough {paths}\n")
+
+
+FULL_SETUP = ["programs", "node_modules", "niquests", "engine start", "engine image"]
+
+
+@pytest.mark.parametrize(
+    ("paths", "setup"),
+    [
+        ("tests/unit tests/memory", []),
+        ("tests/contract", ["programs core", "engine start", "engine image"]),
+        ("tests/integration", FULL_SETUP),
+        ("tests/unit ./tests/integration/cli/ tests/contract", FULL_SETUP),
+        ("tests/", FULL_SETUP),
+    ],
+)
+def test_paths_get_only_the_setup_that_their_tests_need(run_script, tmp_path, paths, setup):
+    assert run_script(paths).returncode == 0
+    assert (tmp_path / "calls").read_text().splitlines() == setup
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["tests/integration -k slots", "-x tests/unit", "tests/unit/test_a.py::test_b", "tests/typo", "scripts"],
+)
+def test_other_arguments_go_to_pytest_unchanged(run_script, tmp_path, arguments):
+    assert run_script(arguments).stdout == f"pytest {arguments}\n"
+    assert (tmp_path / "calls").read_text() == "node_modules\n"
 
 
 def test_unprivileged_root_is_told_in_one_line_why_there_is_no_engine(run_script, tmp_path):
@@ -200,6 +243,11 @@ def test_as_root_ci_runs_the_tests_that_were_skipped_for_the_user(run_script, ex
     }
     done = run_script("", ".ci/run", id="echo 0", **codes)
     assert (done.returncode, done.stdout) == (exit_code, "needs-docker\n")
+
+
+def test_as_root_ci_installs_for_the_second_part_during_the_first(run_script, tmp_path):
+    run_script("", ".ci/run", id="echo 0", **{"test-as-user": '"$2"; mv calls early'})
+    assert sorted((tmp_path / "early").read_text().splitlines()) == ["niquests", "node_modules", "programs"]
 
 
 def test_a_skipped_check_is_reported(run_script):
