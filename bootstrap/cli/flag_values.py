@@ -199,7 +199,7 @@ def pop_credentials(flags: dict[str, Any]) -> Credentials:
         flags.pop("user", None),
         _absolute_path(password_file),
         tls=flags.pop("tls", False) or ca is not None,
-        ca=_read_ca_file(ca),
+        ca=_read_tls_file(ca),
         ca_file=_absolute_path(ca),
         certificate=_absolute_path(flags.pop("tls_cert", None)),
         key=_absolute_path(flags.pop("tls_key", None)),
@@ -221,7 +221,7 @@ def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
         flags.pop("from_user"),
         _absolute_path(password_file),
         tls=bool(ca or certificate),
-        ca=_read_ca_file(ca),
+        ca=_read_tls_file(ca),
         ca_file=_absolute_path(ca),
         certificate=_absolute_path(certificate),
         key=_absolute_path(flags.pop("from_tls_key")),
@@ -254,15 +254,16 @@ def _is_empty_dir(path: str) -> bool:
 
 
 def _read_pem_file(file: Path) -> str:
-    text = read_text(file, code="bad-certificates")
+    text = _read_tls_file(file)
     if "-----BEGIN " not in text:
         hint = "pass a file that has a line such as `-----BEGIN CERTIFICATE-----`"
         raise UsageError(f"`{file}` is not in PEM format", code="bad-certificates", hint=hint)
     return text
 
 
-def _read_ca_file(file: Path | None) -> str:
-    return read_text(file, code="bad-certificates") if file else ""
+def _read_tls_file(file: Path | None) -> str:
+    hint = "save it as UTF-8, or convert it to PEM format: see `openssl pkcs12` and `openssl x509`"
+    return read_text(file, code="bad-certificates", encoding_hint=hint) if file else ""
 
 
 def _read_passphrase(file: Path | None) -> str | None:

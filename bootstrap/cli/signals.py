@@ -16,7 +16,6 @@ from valkey_bootstrap.cli.progress import Progress
 from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError
 from valkey_bootstrap.planning.spec_fields import SPEC_FLAGS
-from valkey_bootstrap.planning.spec_parsing import UNKNOWN_FIELD
 from valkey_bootstrap.redaction import redact
 from valkey_bootstrap.text import listing
 
@@ -242,6 +241,6 @@ def _node_lines(nodes: Mapping[str, str]) -> Iterator[str]:
 
 
 def _format_problem(problem: Problem) -> str:
-    if problem.location or problem.message == UNKNOWN_FIELD:
+    if problem.location:
         return str(problem)
     return f"{_FIELD_FLAGS.get(problem.field, problem.field)}: {problem.message}"

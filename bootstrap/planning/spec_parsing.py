@@ -16,8 +16,6 @@ from valkey_bootstrap.planning.spec_fields import BOOLEAN_FIELDS, LIST_FIELDS, M
 INPUT_FIELDS = frozenset({*SPEC_FLAGS, "primaries"})
 """The names that `parse_spec` accepts."""
 
-UNKNOWN_FIELD = "no such field"
-
 _PRIMARIES_FOR_FAILOVER = 3
 
 SEED_DATA_GUESSES = ("seed", "load", "data")
@@ -26,7 +24,7 @@ SEED_DATA_GUESSES = ("seed", "load", "data")
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     """Return the specification for values from flags, the environment or TOML. Numbers may be passed as strings."""
     raw = expand_primaries(raw)
-    unknown = [Problem(name, UNKNOWN_FIELD, _file_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
+    unknown = [Problem(name, "no such field", _file_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
     values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
     spec = ClusterSpec(**values)
     problems = (*unknown, *spec.problems())

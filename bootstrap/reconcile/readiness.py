@@ -65,8 +65,7 @@ async def verify_writes(
             if announced == clients.addresses[name]:
                 raise
             # The announced address may be meant for clients on other machines. The write itself must still succeed.
-            _address, _, reason = error.message.partition(" ")
-            reporter.warn(f"{name} announces {announced} to clients, but from this machine that address {reason}")
+            reporter.warn(f"{name} announces {announced} to clients, but from this machine that address {error.reason}")
             await _verify_write(commands[name], clients.addresses[name], connect)
 
     _, errors = await run_per_node(commands, write_to)

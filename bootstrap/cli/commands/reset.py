@@ -182,10 +182,12 @@ def _other_seed_data_advice(table: Path) -> str:
 
 def _unreadable_source_hint(error: BootstrapError, table: Path | None, *, has_config: bool) -> str:
     """Return the hint for unreadable default sources. A hint about a source server comes first."""
+    from valkey_bootstrap.operations.transfer.sources import UnreadableSource
+
     from_command = with_option(raw_args(), "--from", "SOURCE")
     if table is not None:
         hint = _other_seed_data_advice(table)
-    elif error.code == "bad-source" and error.cli_hint and "cannot be read" not in error.message:
+    elif error.code == "bad-source" and error.cli_hint and not isinstance(error, UnreadableSource):
         hint = error.cli_hint  # the source exists, and this says how to fix it
     elif not has_config and error.code == "bad-source":
         hint = (

@@ -20,7 +20,6 @@ from valkey_bootstrap.text import listing
 
 _MAX_PROBLEMS_SHOWN = 5
 _MAX_NAME_BYTES = 40
-_CROSS_SLOT = "has keys in different slots"
 
 
 @dataclass(slots=True)
@@ -29,6 +28,7 @@ class _ProblemList:
 
     first_lines: dict[str, int] = field(default_factory=dict)
     unknown: list[str] = field(default_factory=list)
+    has_cross_slot: bool = False
 
     def add(self, line: ScriptLine, text: str) -> None:
         self.first_lines[text] = min(line.number, self.first_lines.get(text, line.number))
@@ -84,7 +84,8 @@ async def _check_slots(lines: Sequence[ScriptLine], table: CommandTable, problem
     keys = await table.find_keys(lines)
     for line in lines:
         if len(set(map(key_slot, keys[line.number]))) > 1:
-            problems.add(line, f"{_command_name(line, table)} {_CROSS_SLOT}")
+            problems.add(line, f"{_command_name(line, table)} has keys in different slots")
+            problems.has_cross_slot = True
 
 
 def _command_name(line: ScriptLine, table: CommandTable) -> str:
@@ -96,7 +97,7 @@ def _command_name(line: ScriptLine, table: CommandTable) -> str:
 
 async def _build_hint(problems: _ProblemList, table: CommandTable) -> str:
     hints = []
-    if any(text.endswith(_CROSS_SLOT) for text in problems.first_lines):
+    if problems.has_cross_slot:
         hints.append("use one line per key, or give the keys the same hash tag: {user1}:name, {user1}:age")
     if problems.unknown:
         hints.append(await _unknown_command_hint(problems.unknown[0], table))

@@ -11,10 +11,10 @@ import anyio
 from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.data.snapshot_summary import SnapshotSummary
-from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, SentKey, StringBatch
+from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.operations.transfer.resume_hint import LoadFailed
 from valkey_bootstrap.operations.transfer.verify_keys import KeyVerifier, quote_name
 from valkey_bootstrap.reconcile.connections.base import ServerError
 
@@ -119,9 +119,8 @@ class KeySender:
             batch.keys, lambda name: self._send_to_primary(batch, name, len(batch.keys[name]))
         )
         for name, (select_reply, *restore_replies) in replies.items():
-            refusal = self._count_replies(batch.database, batch.keys[name], select_reply, restore_replies)
-            if refusal:
-                errors[name] = NodeFailed(f"{name} rejected {refusal}", code="refused")
+            if refusal := self._count_replies(name, batch, select_reply, restore_replies):
+                errors[name] = refusal
         for error in errors.values():
             raise error
 
@@ -131,12 +130,12 @@ class KeySender:
             return await connection.run_packed(batch.packed[name], reply_count, within=self._primaries.timeout)
 
     def _count_replies(
-        self, database: int, keys: Sequence[SentKey], select_reply: object, restore_replies: Sequence[object]
-    ) -> str:
-        """Count a primary's written and existing keys. Return the first rejected key with the reason, or ""."""
+        self, primary: str, batch: Batch, select_reply: object, restore_replies: Sequence[object]
+    ) -> LoadFailed | None:
+        """Count a primary's written and existing keys. Return the error for the first rejected key, if any."""
         selected = select_reply == b"OK"
         written = []
-        for key, reply in zip(keys, restore_replies, strict=True):
+        for key, reply in zip(batch.keys[primary], restore_replies, strict=True):
             if selected and reply == b"OK":
                 written.append(key)
             elif str(reply).startswith("BUSYKEY"):
@@ -144,10 +143,10 @@ class KeySender:
             else:
                 reason = select_reply if isinstance(select_reply, ServerError) else reply
                 name, _, _ = key
-                return f"the key {quote_name(name)}: {reason}"
-        self.verifier.take_samples(database, written, written_before=self.written)
+                return LoadFailed(f"{primary} rejected the key {quote_name(name)}: {reason}", reply=str(reason))
+        self.verifier.take_samples(batch.database, written, written_before=self.written)
         self.written += len(written)
-        return ""
+        return None
 
 
 def _format_progress(sent_bytes: int, total_bytes: int, seconds: float) -> str:
@@ -165,5 +164,5 @@ async def load_functions(primaries: Primaries, snapshots: Collection[Snapshot], 
     for name, node_replies in replies.items():
         for reply in node_replies:
             if isinstance(reply, ServerError) and not re.fullmatch("Library .* already exists", reply.text):
-                raise NodeFailed(f"{name} rejected a function library: {reply}", code="refused")
+                raise LoadFailed(f"{name} rejected a function library: {reply}", reply=reply.text)
     return len(libraries)

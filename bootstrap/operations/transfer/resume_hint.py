@@ -10,8 +10,21 @@ from valkey_bootstrap.operations.transfer.source_order import ORDER_HINT
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup
 from valkey_bootstrap.text import plural
 
-DEFAULT_REMEDY = "fix the cause"
-"""The start of a hint when no specific remedy is known."""
+
+class LoadFailed(NodeFailed):
+    """Loading stopped partway. `ResumeHint.for_error` builds the hint.
+
+    Args:
+        reply: the server's error reply, if it sent one.
+        next_step: how to resume a command file without repeating a line.
+    """
+
+    default_code = "refused"
+
+    def __init__(self, message: str, *, code: str = "", reply: str = "", next_step: str = "") -> None:
+        super().__init__(message, code=code)
+        self.is_out_of_memory = "OOM command not allowed" in reply
+        self.next_step = next_step
 
 
 class ResumeHint(NamedTuple):
@@ -51,7 +64,9 @@ class ResumeHint(NamedTuple):
             return f"{remedy}; then {self.reload_hint}"
         if error.code == "keys-missing":
             return f"{remedy}; all lines of {_format_names([self.part])} have run{self.suffix}"
-        return f"{error.cli_hint.replace(DEFAULT_REMEDY, remedy)}{self.suffix}"
+        if isinstance(error, LoadFailed):
+            return f"{remedy}; then {error.next_step}{self.suffix}"
+        return f"{error.cli_hint}{self.suffix}"
 
 
 def _format_names(parts: Iterable[SnapshotGroup | CommandFile]) -> str:

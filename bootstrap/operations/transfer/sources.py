@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,12 @@ from valkey_bootstrap.operations.transfer.source_urls import canonical_source, i
 from valkey_bootstrap.reconcile.connections.urls import ServerUrl
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.text import plural
+
+
+class UnreadableSource(UsageError):
+    """A source cannot be opened, for example because it is missing. Other errors concern its contents."""
+
+    default_code = "bad-source"
 
 
 @dataclass(slots=True)
@@ -51,16 +57,16 @@ class Sources:
 
     def check_paths(self) -> None:
         """Raise the error of `read` for a path that is missing or forbidden. No file is opened: it may be a pipe."""
-        unreadable = []
+        unreadable: dict[str, Exception] = {}
         for source in self.places:
             if is_standard_input(source) or parse_remote_source(source) is not None:
                 continue
             try:
                 Path(source).stat()
                 if not os.access(source, os.R_OK):
-                    unreadable.append(_describe_unreadable(source, PermissionError("Permission denied")))
+                    unreadable[source] = PermissionError("Permission denied")
             except (OSError, ValueError) as error:
-                unreadable.append(_describe_unreadable(source, error))
+                unreadable[source] = error
         _refuse_unreadable(unreadable)
 
     async def read(
@@ -126,12 +132,12 @@ class _OpenedSources:
 
     Args:
         complete: the snapshots that are known to come with all other shards of their cluster.
-        unreadable: the reasons why files could not be read.
+        unreadable: path -> the error from opening it.
     """
 
     files: list[Snapshot | Script] = field(default_factory=list)
     complete: list[Snapshot] = field(default_factory=list)
-    unreadable: list[str] = field(default_factory=list)
+    unreadable: dict[str, Exception] = field(default_factory=dict)
 
     @property
     def size(self) -> int:
@@ -151,7 +157,7 @@ class _OpenedSources:
             else:
                 self._add_file(Path(source))
         except OSError as error:
-            self.unreadable.append(_describe_unreadable(source, error))
+            self.unreadable[source] = error
 
     def _add_directory(self, path: Path) -> None:
         directory = read_directory(path)
@@ -165,7 +171,7 @@ class _OpenedSources:
         try:
             self.files.append(open_file(path))
         except (OSError, ValueError) as error:  # ValueError: the name contains a null byte
-            self.unreadable.append(_describe_unreadable(str(path), error))
+            self.unreadable[str(path)] = error
 
 
 def _open_files(places: Sequence[str]) -> tuple[list[ServerUrl | None], list[_OpenedSources]]:
@@ -175,7 +181,7 @@ def _open_files(places: Sequence[str]) -> tuple[list[ServerUrl | None], list[_Op
     for source, server, part in zip(places, servers, parts, strict=True):
         if server is None:
             part.add_source(source)
-    _refuse_unreadable([reason for part in parts for reason in part.unreadable])
+    _refuse_unreadable({path: error for part in parts for path, error in part.unreadable.items()})
     return servers, parts
 
 
@@ -184,10 +190,10 @@ def _describe_unreadable(source: str, error: Exception) -> str:
     return f"`{name}` cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
-def _refuse_unreadable(reasons: Sequence[str]) -> None:
-    if not reasons:
+def _refuse_unreadable(errors: Mapping[str, Exception]) -> None:
+    if not errors:
         return
     hint = "pass a file, a directory, `-` for standard input, or a server's HOST:PORT or URL"
-    if any("Permission denied" in reason for reason in reasons):
+    if any(isinstance(error, PermissionError) for error in errors.values()):
         hint = "grant this user read access to the files and their directories"
-    raise UsageError("; ".join(reasons), code="bad-source", hint=hint)
+    raise UnreadableSource("; ".join(_describe_unreadable(path, error) for path, error in errors.items()), hint=hint)

@@ -82,6 +82,11 @@ class Unreachable(NodeFailed):
         self.cause: FailureCause = cause
         self.state: NodeState = state
 
+    @property
+    def reason(self) -> str:
+        """What happened, without the address."""
+        return self.message.partition(" ")[2]
+
     def with_node(self, name: str) -> Unreachable:
         """Return a copy of this error that includes the node's name as well as its address."""
         message = self.message if self.message.startswith(name) else f"{name} at {self.message}"
@@ -176,15 +181,15 @@ class NodeClient(Protocol):
 
 def failure_from_error(error: Unreachable) -> PollFailure:
     """Return the view of a node that could not be queried."""
-    _address, _, reason = error.message.partition(" ")
     if isinstance(error, ForeignServer):
         return PollFailure(f"stopped, and {error.message}", state="stopped", port_taken=True)
     if error.state == "stopped":
         return STOPPED
     if error.code == "login-failed":
-        return PollFailure(reason, "login")
+        return PollFailure(error.reason, "login")
     code: PollFailureCode = next((known for known in get_args(PollFailureCode) if known == error.code), "unreachable")
-    return PollFailure(reason, code, mismatch=isinstance(error, NotAMember), cause=error.cause, state=error.state)
+    mismatch = isinstance(error, NotAMember)
+    return PollFailure(error.reason, code, mismatch=mismatch, cause=error.cause, state=error.state)
 
 
 Connect = Callable[[Address], Awaitable[NodeClient]]
