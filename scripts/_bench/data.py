@@ -21,7 +21,7 @@ SEEDED = 1000
 
 def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
     """Yield the table rows. Each command is timed once, end to end, on servers with default settings."""
-    yield f"{'seconds':34} {'ours':>7} {'valkey-cli':>11} {'ours is faster':>15}"
+    yield f"{'seconds':34} {'ours':>7} {'valkey-cli':>11} {'valkey-cli/ours':>15}"
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
         spec = ClusterSpec(name="bench-data", runtime="process", base_port="auto", server=server, state_root=directory)
         with blocking.cluster(spec) as cluster:

@@ -234,7 +234,7 @@ def _verify_keys_moved(ports: Sequence[int], keys: int) -> None:
 
 def run_reshard(moves: Sequence[MigrationCase], runs: int, log: Callable[[str], None]) -> list[str]:
     """Measure each migration with all tools, interleaved, and return the table rows."""
-    lines = [f"{'keys':>8}  {'tool':10}  {'seconds':20} {'ours is faster':15} p50/p99/max ms   errors"]
+    lines = [f"{'keys':>8}  {'tool':10}  {'seconds':20} {'time/ours':15} p50/p99/max ms   errors"]
     for move in moves:
         tools: list[Tool] = ["ours", "valkey-cli"]
         if move.is_atomic:
