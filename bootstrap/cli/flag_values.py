@@ -15,8 +15,8 @@ from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_note, show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import read_text
-from valkey_bootstrap.config.password_file import PasswordLine, read_password_file
-from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
+from valkey_bootstrap.config.password_file import read_passphrase_file, read_password_file
+from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, merge_renames
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 _PASSWORD_OPTIONAL = "VALKEY_BOOTSTRAP_PASSWORD_OPTIONAL"  # noqa: S105 -- a name that the Dockerfile sets
 _LOGIN_VARIABLES = (PASSWORD_VARIABLE, f"{PASSWORD_VARIABLE}_FILE", "VALKEY_BOOTSTRAP_ACL_FILE")
-_PASSWORD_FILE_ERROR = "valkey_bootstrap.password_file_error"  # noqa: S105 -- a key in `click.Context.meta`
 
 
 def read_spec(
@@ -112,24 +111,11 @@ def _add_settings(settings: dict[str, Any], added: dict[str, str]) -> dict[str, 
     return merged
 
 
-def _read_password(file: Path | None) -> PasswordLine | None:
-    """Read a password file. If its line is ambiguous, `explain_login_failure` names that as the cause."""
+def _read_password(file: Path | None) -> str | None:
+    """Return the password in a file, or else the one in the environment."""
     if file is None:
-        return None
-    line = read_password_file(file)
-    if line.error is not None:
-        click.get_current_context().meta[_PASSWORD_FILE_ERROR] = line.error
-    return line
-
-
-def explain_login_failure(error: BootstrapError, context: click.Context) -> None:
-    """Raise the error of an ambiguous password file, if `error` says that the password is wrong."""
-    if error.code in ("login-failed", "login-differs") and _PASSWORD_FILE_ERROR in context.meta:
-        raise context.meta[_PASSWORD_FILE_ERROR] from error
-
-
-def _password_or_variable(line: PasswordLine | None) -> str | None:
-    return line.password if line else os.environ.get(PASSWORD_VARIABLE) or None
+        return os.environ.get(PASSWORD_VARIABLE) or None
+    return read_password_file(file, alternative=PASSWORD_VARIABLE)
 
 
 def pop_login(flags: dict[str, Any]) -> Login:
@@ -140,11 +126,10 @@ def pop_login(flags: dict[str, Any]) -> Login:
     acl_file = flags.pop("acl_file")
     generate = flags.pop("generate_password")
     acl = read_text(acl_file, code="bad-acl-file") if acl_file else None
-    line = _read_password(flags.pop("password_file"))
-    password = _password_or_variable(line)
+    password = _read_password(flags.pop("password_file"))
     if generate is None:
         generate = password is None and config is not None and config.generates_password
-    login = Login(password, generate, acl, file_error=line.error if line else None)
+    login = Login(password, generate, acl)
     if config is not None and acl is None:
         config.refuse_if_required("ACL file", "pass that file with --acl-file")
     if config is not None and not is_protected(login):
@@ -191,7 +176,7 @@ def pop_credentials(flags: dict[str, Any]) -> Credentials:
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
     password_file = flags.pop("password_file", None)
-    password = _password_or_variable(_read_password(password_file))
+    password = _read_password(password_file)
     ca = flags.pop("tls_ca", None)
     passphrase_file = flags.pop("tls_key_password_file", None)
     return Credentials(
@@ -215,9 +200,8 @@ def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
     password_file = flags.pop("from_password_file")
     ca = flags.pop("from_tls_ca")
     certificate = flags.pop("from_tls_cert")
-    line = _read_password(password_file)
     return Credentials(
-        line.password if line else None,
+        read_password_file(password_file, alternative="the URL of the source") if password_file else None,
         flags.pop("from_user"),
         _absolute_path(password_file),
         tls=bool(ca or certificate),
@@ -267,7 +251,7 @@ def _read_tls_file(file: Path | None) -> str:
 
 
 def _read_passphrase(file: Path | None) -> str | None:
-    return read_password_file(file).password if file else None
+    return read_passphrase_file(file) if file else None
 
 
 def _absolute_path(file: Path | None) -> str:

@@ -1,11 +1,10 @@
-"""Reads a password file, and detects a first line that is probably not the password."""
+"""Reads a password file, and refuses a first line that is probably not the password."""
 
 from __future__ import annotations
 
 import os
 import re
 from pathlib import Path
-from typing import NamedTuple
 
 from valkey_bootstrap.config.input_files import read_text
 from valkey_bootstrap.errors import UsageError
@@ -16,19 +15,27 @@ _ASSIGNMENT = rf"(?:(?:export|set) ++|\$env:)?{_NAME} *+= *+[^=]"
 _PASSWORD_SETTING = r"(?i:\w*?password(?:=$|: )|(?:requirepass|masterauth|primaryauth) )"  # noqa: S105 -- a pattern
 
 
-class PasswordLine(NamedTuple):
-    """The first line of a password file.
+def read_password_file(file: Path, *, alternative: str = "") -> str:
+    """Return the password on the first line of a file. No error repeats it.
 
     Args:
-        error: why the line is ambiguous, or None. It must not become a new password, but servers may have it already.
+        alternative: another way to pass a password that only looks like a mistake, for the hint.
     """
+    first, *others = _read_lines(file)
+    if cause := _find_ambiguity(first, has_more_text=any(map(str.strip, others))):
+        hint = "put only the password on that line"
+        if alternative:
+            hint += f"; if that is the password, pass it in {alternative} instead"
+        raise UsageError(f"the first line of `{file}` {cause}", code="bad-password-file", hint=hint)
+    return first
 
-    password: str
-    error: UsageError | None
+
+def read_passphrase_file(file: Path) -> str:
+    """Return the first line of a file, whatever it looks like. A wrong passphrase fails to decrypt its key."""
+    return _read_lines(file)[0]
 
 
-def read_password_file(file: Path) -> PasswordLine:
-    """Read the first line of a file. No error repeats it."""
+def _read_lines(file: Path) -> list[str]:
     if len(file.parts) == 1 and not os.path.lexists(file):
         # Do not echo the argument: it may be the password itself.
         hint = "pass the path to a file with the password on its first line, not the password itself"
@@ -36,11 +43,7 @@ def read_password_file(file: Path) -> PasswordLine:
     lines = read_text(file, code="bad-password-file").splitlines()
     if not lines or not lines[0]:
         raise UsageError(f"`{file}` contains no password", code="bad-password-file", hint="put it on the first line")
-    error = None
-    if cause := _find_ambiguity(lines[0], has_more_text=any(map(str.strip, lines[1:]))):
-        hint = "put only the password on that line"
-        error = UsageError(f"the first line of `{file}` {cause}", code="bad-password-file", hint=hint)
-    return PasswordLine(lines[0], error)
+    return lines
 
 
 def _find_ambiguity(line: str, *, has_more_text: bool) -> str:

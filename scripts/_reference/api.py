@@ -43,7 +43,6 @@ INTERNAL_MEMBERS = {
     # Class -> the members that only other modules of the package need.
     "ClusterSpec": "discovery",
     "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none is_password_optional",
-    "Login": "file_error",
     "Site": "hosts server engine names",
     "Plan": (
         "underway layout working_directory server creations network announcement port_blocks cli_texts cli_warnings"

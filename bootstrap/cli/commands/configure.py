@@ -15,7 +15,7 @@ from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.config.input_files import read_text
-from valkey_bootstrap.config.password_file import PasswordLine, read_password_file
+from valkey_bootstrap.config.password_file import read_password_file
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec_fields import Pull
 from valkey_bootstrap.redaction import escape_control_chars
@@ -117,7 +117,7 @@ class _SetRequest:
     def is_password_change(self) -> bool:
         return bool(self.new_password or self.generate or self.retire_old)
 
-    def read_password(self) -> PasswordLine | None:
+    def read_password(self) -> str | None:
         return read_password_file(self.new_password) if self.new_password else None
 
     def read_acl(self) -> str | None:
@@ -155,8 +155,7 @@ async def _dry_run(
     elif request.retire_old:
         await passwords.retire_old_password(deployment, reporter, preview=preview)
     elif request.is_password_change:
-        password = _accept_password(request.read_password(), deployment.credentials.password)
-        await passwords.change_password(deployment, password, reporter, preview=preview)
+        await passwords.change_password(deployment, request.read_password(), reporter, preview=preview)
     elif request.settings or request.unset:
         await configure.configure(
             deployment, request.settings, request.unset, reporter, timeout=timeout, preview=preview
@@ -187,25 +186,19 @@ def _set_users(ctx: ClusterCliContext, request: _SetRequest, timeout: float) -> 
     ctx.show(settings.as_dict(), _users_table(settings))
 
 
-def _accept_password(line: PasswordLine | None, current: str | None) -> str | None:
-    """Return the new password, or None to generate one. Only the `current` password may be an ambiguous line."""
-    if line is None:
-        return None
-    if line.error is not None and line.password != current:
-        raise line.error
-    return line.password
+def _set_password(ctx: ClusterCliContext, password: str | None, *, retire: bool) -> None:
+    from valkey_bootstrap.operations.maintain.passwords import change_password, retire_old_password
+    from valkey_bootstrap.operations.observe.status import read_status
 
-
-def _set_password(ctx: ClusterCliContext, line: PasswordLine | None, *, retire: bool) -> None:
-    async def work(cluster: Cluster) -> tuple[Status, bool]:
-        current = cluster.connection_kwargs().get("password")
+    async def work(deployment: Deployment) -> tuple[Status, bool]:
         if retire:
-            await cluster.retire_old_password(observer=ctx.progress)
+            cluster = await retire_old_password(deployment, ctx.reporter(deployment))
         else:
-            await cluster.change_password(_accept_password(line, current), observer=ctx.progress)
-        return await cluster.status(), current is not None and not retire
+            cluster = await change_password(deployment, password, ctx.reporter(deployment))
+        cluster = await cluster.refreshed()
+        return await read_status(cluster), cluster.record.state.two_passwords
 
-    status, old_password_valid = ctx.run_on_cluster(work)
+    status, old_password_valid = ctx.run_on_deployment(work)
     messages = []
     if status.credentials.password_file:
         messages.append(f"The password is in {status.credentials.password_file}")

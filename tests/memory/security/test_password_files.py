@@ -1,4 +1,4 @@
-"""An ambiguous line of a password file never becomes a password, but a cluster that has it keeps working."""
+"""An ambiguous line of a password file is refused, and the environment variable passes such a password."""
 
 import pytest
 
@@ -23,11 +23,30 @@ def test_a_cluster_with_another_password_names_the_cause(command, file):
         assert CAUSE in command.fails(2, words[0], "--password-file", file, *words[1:])
 
 
-def test_a_stored_password_stays_valid(command, file, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setenv("VALKEY_BOOTSTRAP_PASSWORD", "sesame ")
-        command.ok("--nodes", 1)
-    for words in (("create",), ("call", "PING"), ("set",), ("stop",), ("create",)):
-        flags = () if words == ("stop",) else ("--password-file", file)
-        done = command(words[0], *flags, *words[1:])
-        assert (done.returncode, "first line" in done.stderr) == (0, False)
+def test_the_environment_variable_opens_a_cluster_with_that_password(command, file, monkeypatch):
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_PASSWORD", "sesame ")
+    command.ok("--nodes", 1)
+    for words in (("create",), ("call", "PING")):
+        assert "pass it in VALKEY_BOOTSTRAP_PASSWORD" in command.fails(2, words[0], "--password-file", file, *words[1:])
+        command.ok(*words)
+    monkeypatch.delenv("VALKEY_BOOTSTRAP_PASSWORD")
+    command.ok("call", "PING")
+
+
+def test_the_hint_for_a_source_names_its_url(command, file):
+    assert "pass it in the URL" in command.fails(2, "create", "--from-password-file", file)
+
+
+def test_set_mentions_an_old_password_only_if_there_is_one(command, file):
+    def mentions_old_password(*flags):
+        done = command("set", *flags)
+        assert done.returncode == 0
+        return "The old one still works" in done.stdout + done.stderr
+
+    file.write_text("first\n")
+    command.ok("--nodes", 1, "--password-file", file)
+    assert not mentions_old_password("--password-file", file)
+    file.write_text("second\n")
+    assert mentions_old_password("--password-file", file)
+    assert mentions_old_password("--password-file", file)
+    assert not mentions_old_password("--retire-old")

@@ -161,7 +161,7 @@ def test_configurations_that_cannot_be_read(tmp_path: Path, text: str, words: st
 def test_a_byte_order_mark_and_line_ends_make_no_difference(tmp_path, encoding, line_end):
     file = tmp_path / "file"
     file.write_text("käse\nnote\n", encoding, newline=line_end)
-    assert read_password_file(file) == ("käse", None)
+    assert read_password_file(file) == "käse"
     file.write_text("# käse\nhz 20\ntimeout 5\n", encoding, newline=line_end)
     assert read_config(file).fields == {"settings": {"hz": "20", "timeout": "5"}}
 

@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from valkey_bootstrap.config.password_file import read_password_file
+from valkey_bootstrap.config.password_file import read_passphrase_file, read_password_file
+from valkey_bootstrap.errors import UsageError
 
 
 @pytest.fixture
@@ -41,7 +42,9 @@ def read(tmp_path):
     ],
 )
 def test_an_ambiguous_line(read, text, cause):
-    error = read(text).error
+    with pytest.raises(UsageError) as caught:
+        read(text)
+    error = caught.value
     assert (error.code, cause in error.message) == ("bad-password-file", True)
     assert "sesame" not in error.message.rpartition("`")[2] + error.hint
 
@@ -50,11 +53,17 @@ def test_an_ambiguous_line(read, text, cause):
     "password", ["#sesame", "[a]", "open sesame", "kX9=pq!", "QUJDRA==", "ABCDEFG=", "password", "it's"]
 )
 def test_a_password_that_only_looks_ambiguous(read, password):
-    assert read(f"{password}\n\n") == (password, None)
+    assert read(f"{password}\n\n") == password
 
 
 def test_base64_padding_is_no_assignment(read):
     rng = random.Random(1)
     for size in list(range(4, 40)) * 10:
         for encode in (base64.b64encode, base64.urlsafe_b64encode, base64.b32encode):
-            assert read(encode(rng.randbytes(size)).decode()).error is None
+            password = encode(rng.randbytes(size)).decode()
+            assert read(password) == password
+
+
+def test_any_line_may_be_a_passphrase(tmp_path):
+    (tmp_path / "passphrase").write_text("open # sesame \n")
+    assert read_passphrase_file(tmp_path / "passphrase") == "open # sesame "
