@@ -8,6 +8,7 @@ from pathlib import Path
 
 from valkey_bootstrap.config.input_files import read_text
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.comments import has_comment, may_start_comment
 
 # A name is in one case, or says what it is. A random password mixes the cases, and base64 has `=` only at its end.
 _NAME = r"(?:[A-Z_][A-Z\d_]++|[a-z_][a-z\d_.-]++|(?i:(?=[\w.-]*?(?:pass|secret|pwd?\b))[\w.-]++))"
@@ -48,7 +49,7 @@ def _read_lines(file: Path) -> list[str]:
 
 def _find_ambiguity(line: str, *, has_more_text: bool) -> str:
     # A password may start with `#` or `[`, too.
-    if re.search(r"(?:^|\s)(?:#++|//|--|;)\s", line) or (has_more_text and line.startswith(("#", "//", ";"))):
+    if has_comment(line.encode()) or (has_more_text and may_start_comment(line.encode())):
         return "has a comment"
     if has_more_text and re.fullmatch(r"\[.*\]|---|\{|[\w.-]++:", line):
         return "starts a configuration file"

@@ -9,19 +9,17 @@ from __future__ import annotations
 import re
 
 from valkey_bootstrap.data.script_errors import ScriptProblem
+from valkey_bootstrap.planning.comments import COMMENT_START
 from valkey_bootstrap.planning.quoting import mask_quoted
 
-_LINE_COMMENT = rb"(?:(?<!\sGET\s)#++|///?|--)(?:\s|$)"
-"""A marker that stands alone. `GET #` is an option of `SORT`."""
-_BLOCK_COMMENT = rb"/\*(?:\*?\s|[^/]++(?<=\*)/(?:\s|$))"
-"""`/*` before a space or before `*/`. Otherwise it is a path pattern."""
+_SORT_OPTION = rb"(?<=\sGET\s)#"
 _HEXADECIMAL = rb"(?!add\s)(?:[\da-f]{3}|[\da-f]{6,}+)(?:\s|$)"
 """A color, or the hash of a password."""
 _MARKED_WORD = rb"(?:#(?!%b)|//|--)[a-z\x80-\xff]++[:,]?" % _HEXADECIMAL
 _UNSPACED_COMMENT = rb"(?P<set_off>(?<=\s\s)|(?<=\t))?%b(?(set_off)(?:\s|$)|\s++[a-z\x80-\xff])" % _MARKED_WORD
 """A word such as `#tags` is a hashtag or a flag, unless it is set off by more than a space or a plain word follows."""
 _COMMENT = re.compile(
-    rb"\s(?=[#/-])(?:%b|%b|(?P<unspaced>%b))" % (_LINE_COMMENT, _BLOCK_COMMENT, _UNSPACED_COMMENT), re.IGNORECASE
+    rb"\s(?=[#/-])(?:(?!%b)%b|(?P<unspaced>%b))" % (_SORT_OPTION, COMMENT_START, _UNSPACED_COMMENT), re.IGNORECASE
 )
 
 _FINAL_SEMICOLON = re.compile(rb";(?:\s|$|#\s|[A-Z]{3,}+\s)")

@@ -6,6 +6,7 @@ import re
 from typing import NamedTuple
 
 from valkey_bootstrap.data.mapped_file import AOF_HINT
+from valkey_bootstrap.planning.comments import MARKERS
 from valkey_bootstrap.planning.quoting import has_open_quote, mask_quoted
 
 _COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
@@ -82,6 +83,6 @@ def check_supported(number: int, command: bytes, *, is_resp: bool) -> ScriptProb
 def _invalid_command_hint(command: bytes) -> str:
     if b"\0" in command:
         return "if it is a command file, save it as UTF-8"
-    if command.startswith((b"//", b"--", b"/*")):
+    if command.startswith(MARKERS):
         return "start comments with `#`"
     return "pass a snapshot (dump.rdb), a directory written by `save`, HOST:PORT, or a file with one command per line"

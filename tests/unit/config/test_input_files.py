@@ -70,6 +70,12 @@ def test_what_only_looks_like_a_comment(tmp_path):
     assert read_config(file).fields == {"settings": {"syslog-ident": "#1", "proc-title-template": "{title} # a"}}
 
 
+def test_flags_and_patterns_of_a_module_are_no_comment(tmp_path):
+    file = tmp_path / "valkey.conf"
+    file.write_text("loadmodule /a.so --verbose yes /*/logs")
+    assert read_config(file).fields["modules"] == ["/a.so --verbose yes /*/logs"]
+
+
 @pytest.mark.parametrize(
     ("text", "required"),
     [
@@ -134,6 +140,8 @@ def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
         ("hz 20\nsave 900 1 # rarely", "line 2: a comment follows the value"),
         ("notify-keyspace-events Ex #expiry", "line 1: a comment follows the value"),
         ("dbfilename a.rdb // Ann's", "line 1: a comment follows the value"),
+        ("dbfilename a.rdb -- old", "line 1: a comment follows the value"),
+        ("dbfilename a.rdb /* old */", "line 1: a comment follows the value"),
         ("save # never", "line 1: a comment follows the value"),
         ("loadmodule /json.so\t# JSON", "line 1: a comment follows the value"),
         ("include other.conf # local", "line 1: a comment follows the value"),

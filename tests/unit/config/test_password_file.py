@@ -25,6 +25,8 @@ def read(tmp_path):
         ("#cache\n\nsesame\n", "has a comment"),
         ("# sesame", "has a comment"),
         ("sesame # staging", "has a comment"),
+        ("sesame ; staging", "has a comment"),
+        ("sesame /* staging */", "has a comment"),
         ("[default]\npassword=sesame", "a configuration file"),
         ("redis:\n  password: sesame", "a configuration file"),
         ('{\n"password": "sesame"}', "a configuration file"),
