@@ -49,6 +49,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment,
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
+from valkey_bootstrap.runtimes.migrations import record_state
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 D = TypeVar("D", bound=Deployment)
@@ -323,22 +324,17 @@ class OperationContext(Generic[D]):
         cluster = self.deployment
         assert isinstance(cluster, ManagedDeployment), "external servers have no record"
         assert not self.dry_run, "a dry run records nothing"
-        await cluster.runtime.store_state(cluster.name, stored)
-        if self.state.state_files:
-            await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.state_files, b""))
+        await record_state(cluster.runtime, cluster.name, stored)
         self._shared.state = build_cluster_state(cluster, stored, has_commands=self.state.has_commands)
 
     async def _store_checked_state(self, cluster: Deployment) -> None:
         """Store the checked state. Otherwise a resolved fault would reappear when its node next stops."""
-        if not isinstance(cluster, ManagedDeployment):
+        if not (self.state.needs_storing and isinstance(cluster, ManagedDeployment)):
             return
-        outdated = self.stored != cluster.record.state or self.state.state_files
         # Pruned containers take their part of the record with them. Their nodes are planned again, and must not be
         # lost.
-        if outdated and len(cluster.nodes) >= cluster.spec.nodes + cluster.spec.sentinel_count:
-            checked = replace(self.state, state_files=())
-            await self.store_state(checked.stored)
-            self._shared.state = checked
+        if len(cluster.nodes) >= cluster.spec.nodes + cluster.spec.sentinel_count:
+            await record_state(cluster.runtime, cluster.name, self.stored)
 
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have cleared a fault."""

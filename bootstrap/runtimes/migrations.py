@@ -14,6 +14,7 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
+from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.owners import owner_info
 from valkey_bootstrap.runtimes.stored_state import StoredState, load_faults
 
@@ -112,9 +113,12 @@ def _migrate_owner(owner: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**current, "started": None}  # this matches no process
 
 
-def find_state_files(secrets: Mapping[str, bytes]) -> tuple[str, ...]:
-    """Return the secret files that hold pending state. They have to be emptied once the record has it."""
-    return tuple(name for name in (_FAULTS_FILE, _LOADING_FILE) if secrets.get(name))
+async def record_state(runtime: Runtime, cluster: str, state: StoredState) -> None:
+    """Write the state to the record, and then empty the secret files that would override it."""
+    await runtime.store_state(cluster, state)
+    secrets = await runtime.stored_secrets(cluster)
+    emptied = {name: b"" for name in (_FAULTS_FILE, _LOADING_FILE) if secrets.files.get(name)}
+    await runtime.store_secrets(cluster, emptied)
 
 
 def with_state_files(recorded: StoredState, secrets: Mapping[str, bytes]) -> StoredState:

@@ -13,7 +13,6 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.secret_values import is_concealed
 from valkey_bootstrap.planning.server_config import (
     CONFIG_FILE,
-    MIGRATION_BARRIER,
     NO_REPLICA_MIGRATION,
     persistence_disabled,
     relies_on_snapshots,
@@ -38,9 +37,6 @@ from valkey_bootstrap.text import listing
 
 _SIDE_EFFECT_SETTINGS = ("appendonly", "maxmemory", "repl-backlog-size")
 """Settings that must not be applied even briefly: the server would start to write files, or to free memory."""
-
-_SERVER_DEFAULTS = {MIGRATION_BARRIER: "1", "appendfsync": "everysec"}
-"""The values of a cluster node whose configuration file lacked these settings when it started."""
 
 
 async def read_live_settings(
@@ -107,9 +103,6 @@ async def find_manual_settings(
         explained = state.explained_settings(name)
         if "cluster-ping-interval" in live:
             explained.update(confirmed_leftovers(live, cluster.configured))
-        if cluster.discovery.cluster_mode:
-            at_default = {key for key, value in _SERVER_DEFAULTS.items() if live.get(key) == value}
-            explained.update(at_default - cluster.spec.settings.keys())
         if COVERAGE in live and await _is_state_hidden(name, clients):
             explained.add(COVERAGE)
         explained.update(key for key, value in configured.items() if is_secret_name(key) or is_concealed(value))

@@ -125,7 +125,7 @@ async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
 async def outdated_sentinels(ctx: ManagedContext, names: Collection[str]) -> list[str]:
     """Return the Sentinels that reject `SENTINEL_ADMIN`. They could not exchange votes with one that starts now.
 
-    An earlier version started them, or a command that changed the password was interrupted.
+    They were started with other credentials, for example before a password change that was interrupted.
     """
     logins = ctx.deployment.logins
     protected = [name for name in names if logins[name].user == SENTINEL_ADMIN]
