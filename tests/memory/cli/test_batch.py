@@ -59,6 +59,17 @@ def test_unchanged_seed_data_is_parsed_once(command, batch, monkeypatch):
     assert [reply["exit_code"] for reply in replies] == [0] * 4
 
 
+def test_a_reset_loads_an_edit_that_keeps_the_size_and_the_time(command, batch):
+    seed = Path("seed.txt")
+    seed.write_text("SET stock 10\n")
+    command.ok("create", "shop", "--nodes", 1, "--from", seed)
+    edit = "cp -p seed.txt old.txt; echo SET stock 99 >seed.txt; touch -r old.txt seed.txt"
+    reset = ["reset", "shop"]
+    replies = batch(reset, ["run", "--name", "shop", "--", "sh", "-c", edit], reset)
+    assert [reply["exit_code"] for reply in replies] == [0] * 3
+    assert command.servers.simulation.nodes["shop0"].data["db0"] == {"stock": "99"}
+
+
 def test_no_cluster_or_flag_passes_to_the_next_command(command, batch):
     command.ok("create", "shop", "--nodes", 1)
     _, unnamed, logged, plain = batch(["reset", "shop"], ["reset"], ["restart", "-vv", "--json"], ["restart"])

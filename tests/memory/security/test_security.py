@@ -281,3 +281,18 @@ def test_a_snippet_for_another_location_reads_no_local_files(
         assert 'ssl_ca_certs=os.environ["VALKEY_CA_FILE"]' in program
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NO_FILES", "1")
     assert command.ok("export") == command.ok("export", "--no-files")
+
+
+def test_repeating_the_first_command_closes_a_bus_that_was_opened_later(command: InMemoryCli) -> None:
+    def is_bus_open() -> bool:
+        [record] = anyio.run(command.runtime.inventory)
+        return record.insecure
+
+    first = ("create", *THREE, "--bind", "0.0.0.0", "--generate-password")
+    command.ok(*first)
+    assert not is_bus_open()
+    command.ok("create", "--insecure")
+    command.ok("create")
+    assert is_bus_open()
+    command.ok(*first)
+    assert not is_bus_open()

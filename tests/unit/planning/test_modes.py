@@ -12,6 +12,7 @@ from valkey_bootstrap.operations.state.policy_table import CLUSTER_ONLY_ROWS, PO
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.sentinel_file import (
     PrimaryRecord,
+    lookup_only_rules,
     parse_current_epoch,
     parse_monitored_primary,
     sentinel_lines,
@@ -137,6 +138,25 @@ def test_a_record_keeps_the_network_layout(place, mode):
     planned = plan(site=replace(Site.assumed(), engine=Engine(place, "28.0.0")), mode=mode)
     text = dump_record(planned, created_at="", owner={})
     assert load_record(text, runtime="docker", directory="").announcement == planned.announcement
+
+
+@pytest.mark.parametrize(
+    ("names", "allowed"),
+    [
+        ("ping @connection", True),
+        ("subscribe @pubsub", True),
+        ("role @admin @dangerous", True),
+        ("sentinel|get-master-addr-by-name sentinel @admin @dangerous", True),
+        ("publish @pubsub", False),  # a forged hello message would redirect the Sentinel, with its password
+        ("sentinel|set sentinel @admin @dangerous", False),
+        ("client|kill client @connection @admin @dangerous", False),
+    ],
+)
+def test_without_a_password_a_sentinel_permits_only_lookups(names, allowed):
+    """`names` has a command and its ACL categories. The last rule that names one of them decides."""
+    rules = lookup_only_rules(plan(mode="sentinel").server)
+    *_, deciding = (rule for rule in rules if rule[1:] in ("@all", *names.split()))
+    assert deciding.startswith("+") == allowed
 
 
 def test_a_sentinel_knows_everything_from_its_file():

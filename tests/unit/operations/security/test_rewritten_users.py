@@ -43,6 +43,8 @@ def test_user_lines_come_before_requirepass(config, generated, users):
         (admin("old"), ["new", "old"], admin("new", "old")),
         (admin("stored", "own"), ["stored"], admin("stored", "own")),
         (admin("own"), ["stored"], None),
+        (admin("new", "own"), ["new", "old"], admin("new", "own")),
+        (admin("old", "own"), ["new", "old"], None),
     ],
 )
 def test_a_node_neither_loses_a_password_nor_locks_the_tool_out(saved, passwords, kept):

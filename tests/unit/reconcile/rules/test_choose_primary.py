@@ -189,6 +189,12 @@ def test_an_injected_kill_beside_a_running_replica_leaves_the_aof_complete(was_k
     assert files_to_keep(shard, choose_primary(shard), ["p"]) == kept
 
 
+def test_a_power_cut_may_have_followed_an_injected_kill_if_no_replica_runs():
+    files = {"p": appended(INCR * 200), "r": rewritten(INCR * 100)}
+    shard = ShardState("p", {}, files=files, has_crashed=True, was_killed=True)
+    assert files_to_keep(shard, choose_primary(shard), ["p", "r"]) == ["r"]
+
+
 def test_nothing_is_kept_for_a_start_that_is_refused():
     shard = ShardState("p", {}, files={"p": appended(HALF), "r": appended(ALL)})
     assert files_to_keep(shard, choose_primary(shard), ["p"]) == []

@@ -46,3 +46,10 @@ def test_a_restarted_node_may_have_been_used():
     assert not is_unused({"a": activity_between(before, Activity("abc", 8, Counter(mark=3)))}, "mark")
     assert not is_unused({"a": activity_between(before, Activity("def", 7, Counter(mark=3)))}, "mark")
     assert not is_unused({"a": activity_between(before, None)}, "mark")
+
+
+def test_a_client_on_one_node_has_used_the_cluster():
+    idle = Activity("abc", 2, Counter(mark=2))
+    visited = Activity("def", 3, Counter(mark=2))
+    assert is_unused({"a": idle, "b": idle}, "mark")
+    assert not is_unused({"a": idle, "b": visited}, "mark")
