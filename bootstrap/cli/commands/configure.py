@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.maintain.user_listing import User
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.state.preview import Preview
-    from valkey_bootstrap.reconcile.deployment import Deployment
+    from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 
 _TIMEOUT_OPTION = options.timeout_option("Give up if a server has not rejoined after this many seconds.")
 
@@ -72,12 +72,10 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     ctx = ClusterCliContext(flags, *filter(None, [request.node]))
     if dry_run:
         ctx.dry_run("Changes to", partial(_dry_run, ctx, request, timeout))
-    elif request.acl_file or request.keep_users:
+    elif request.is_user_change:
         _set_users(ctx, request, timeout)
-    elif request.sentinel_auth:
-        _protect_sentinels(ctx)
     elif request.is_password_change:
-        _set_password(ctx, request.read_password(), retire=request.retire_old)
+        _set_password(ctx, request, timeout)
     elif request.settings or request.unset:
         _apply_settings(ctx, request, timeout)
     else:
@@ -115,13 +113,11 @@ class _SetRequest:
 
     @property
     def is_password_change(self) -> bool:
-        return bool(self.new_password or self.generate or self.retire_old)
+        return bool(self.new_password or self.generate or self.retire_old or self.sentinel_auth)
 
-    def read_password(self) -> str | None:
-        return read_password_file(self.new_password) if self.new_password else None
-
-    def read_acl(self) -> str | None:
-        return read_text(self.acl_file, code="bad-acl-file") if self.acl_file else None
+    @property
+    def is_user_change(self) -> bool:
+        return bool(self.acl_file or self.keep_users)
 
     def validate(self) -> None:
         if self.acl_file and (self.new_password or self.generate):
@@ -142,24 +138,13 @@ class _SetRequest:
 async def _dry_run(
     ctx: ClusterCliContext, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
 ) -> None:
-    from valkey_bootstrap.operations.maintain import configure, passwords, users
+    from valkey_bootstrap.operations.maintain.configure import configure
 
-    reporter = ctx.reporter(deployment)
-    acl = request.read_acl()
-    if acl is not None:
-        await users.set_users(deployment, acl, request.new_user, reporter, timeout=timeout, preview=preview)
-    elif request.keep_users:
-        await users.keep_users(deployment, request.node, reporter, preview=preview)
-    elif request.sentinel_auth:
-        await passwords.protect_sentinels(deployment, reporter, preview=preview)
-    elif request.retire_old:
-        await passwords.retire_old_password(deployment, reporter, preview=preview)
-    elif request.is_password_change:
-        await passwords.change_password(deployment, request.read_password(), reporter, preview=preview)
+    if request.is_user_change or request.is_password_change:
+        await _change_access(ctx, request, timeout, deployment, preview)
     elif request.settings or request.unset:
-        await configure.configure(
-            deployment, request.settings, request.unset, reporter, timeout=timeout, preview=preview
-        )
+        reporter = ctx.reporter(deployment)
+        await configure(deployment, request.settings, request.unset, reporter, timeout=timeout, preview=preview)
     else:
         raise UsageError("--dry-run needs a change to check", hint="add one, such as maxmemory=100mb")
 
@@ -172,30 +157,42 @@ def _apply_settings(ctx: ClusterCliContext, request: _SetRequest, timeout: float
     ctx.show(settings.as_dict(), _settings_table(settings))
 
 
+async def _change_access(
+    ctx: ClusterCliContext, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview | None = None
+) -> ManagedDeployment:
+    """Change the users or the password."""
+    from valkey_bootstrap.operations.maintain import passwords, users
+
+    reporter = ctx.reporter(deployment)
+    if request.acl_file:
+        acl = read_text(request.acl_file, code="bad-acl-file")
+        return await users.set_users(deployment, acl, request.new_user, reporter, timeout=timeout, preview=preview)
+    if request.keep_users:
+        return await users.keep_users(deployment, request.node, reporter, preview=preview)
+    if request.sentinel_auth:
+        return await passwords.protect_sentinels(deployment, reporter, preview=preview)
+    if request.retire_old:
+        return await passwords.retire_old_password(deployment, reporter, preview=preview)
+    password = read_password_file(request.new_password) if request.new_password else None
+    return await passwords.change_password(deployment, password, reporter, preview=preview)
+
+
 def _set_users(ctx: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
-    acl = request.read_acl()
+    from valkey_bootstrap.operations.maintain.configure import list_settings
 
-    async def work(cluster: Cluster) -> Settings:
-        if acl is None:
-            await cluster.keep_users(node=request.node, observer=ctx.progress)
-        else:
-            await cluster.set_users(acl, user=request.new_user, timeout=timeout, observer=ctx.progress)
-        return await cluster.settings()
+    async def work(deployment: Deployment) -> Settings:
+        return await list_settings(await _change_access(ctx, request, timeout, deployment))
 
-    settings = ctx.run_on_cluster(work)
+    settings = ctx.run_on_deployment(work)
     ctx.show(settings.as_dict(), _users_table(settings))
 
 
-def _set_password(ctx: ClusterCliContext, password: str | None, *, retire: bool) -> None:
-    from valkey_bootstrap.operations.maintain.passwords import change_password, retire_old_password
+def _set_password(ctx: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
     from valkey_bootstrap.operations.observe.status import read_status
 
     async def work(deployment: Deployment) -> tuple[Status, bool]:
-        if retire:
-            cluster = await retire_old_password(deployment, ctx.reporter(deployment))
-        else:
-            cluster = await change_password(deployment, password, ctx.reporter(deployment))
-        cluster = await cluster.refreshed()
+        changed = await _change_access(ctx, request, timeout, deployment)
+        cluster = await changed.refreshed()
         return await read_status(cluster), cluster.record.state.two_passwords
 
     status, old_password_valid = ctx.run_on_deployment(work)
@@ -207,15 +204,6 @@ def _set_password(ctx: ClusterCliContext, password: str | None, *, retire: bool)
             f"The old one still works. Once no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
         )
     ctx.show(status.as_dict(), messages=messages)
-
-
-def _protect_sentinels(ctx: ClusterCliContext) -> None:
-    async def work(cluster: Cluster) -> Status:
-        await cluster.protect_sentinels(observer=ctx.progress)
-        return await cluster.status()
-
-    status = ctx.run_on_cluster(work)
-    ctx.show(status.as_dict(), messages=[f"The password is in {status.credentials.password_file}"])
 
 
 def _users_table(settings: Settings) -> list[str]:
