@@ -12,13 +12,11 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from valkey_bootstrap import platforms
 from valkey_bootstrap.concurrency import start_in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, Version, probe_optional_settings
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo, parse_version
-from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
-from valkey_bootstrap.runtimes.binary_probes import accepts_settings
+from valkey_bootstrap.runtimes.binary_probes import accepts_settings, server_environment
 
 VERSION_SECONDS = 10.0
 
@@ -32,15 +30,6 @@ BUNDLE_ENTRYPOINT = "bundle-docker-entrypoint.sh"
 """The entry point of valkey/valkey-bundle (github.com/valkey-io/valkey-bundle)."""
 MODULES = ("/usr/lib/valkey", "/usr/local/lib/redis/modules")
 """The directories whose modules are all loaded by that entry point, and by that of the redis image since version 8."""
-
-
-def server_environment() -> dict[str, str]:
-    """Return the environment of this process for a server, without the password."""
-    environment = {name: value for name, value in os.environ.items() if name != PASSWORD_VARIABLE}
-    collation = environment.get("LC_ALL") or environment.get("LC_COLLATE") or environment.get("LANG")
-    if collation and not platforms.has_collation(collation):
-        environment["LC_ALL"] = "C"  # Valkey 8, for one, would exit
-    return environment
 
 
 def find_server(requested: str | None, *, probe: bool = True) -> ServerInfo:
@@ -118,15 +107,15 @@ def _inspect_binary(path: str) -> ServerInfo:
         modules = tuple(sorted(str(file) for directory in MODULES for file in Path(directory).glob("*.so")))
     build = re.search(r"\bbuild=(\w+)", stdout)
     server = ServerInfo(*parsed, path, modules=modules, build=build[1] if build else "")
+    require_supported_version(server, f"`{path}`", hint=_INSTALL_HINT)
+    return replace(server, optional_settings=probe_optional_settings(server, partial(accepts_settings, path)))
+
+
+def require_supported_version(server: ServerInfo, subject: str, *, hint: str) -> None:
     if server.version < MIN_SERVER_VERSION:
-        raise RuntimeUnavailable(
-            f"`{path}` is {server}, but {MIN_SERVER_VERSION[0]}.{MIN_SERVER_VERSION[1]} or newer is required",
-            code="server-too-old",
-            hint=_INSTALL_HINT,
-        )
-    return replace(
-        server, optional_settings=probe_optional_settings(server, partial(accepts_settings, path, server_environment()))
-    )
+        major, minor, _ = MIN_SERVER_VERSION
+        message = f"{subject} is {server}, but {major}.{minor} or newer is required"
+        raise RuntimeUnavailable(message, code="server-too-old", hint=hint)
 
 
 def parse_version_output(output: str) -> tuple[Literal["valkey", "redis"], Version] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -12,6 +13,7 @@ from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.data.rdb_format import HEADER_BYTES, parse_rdb_version
 from valkey_bootstrap.planning.quoting import quote_arg
 from valkey_bootstrap.planning.server_config import CONFIG_FILE
+from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 
 if TYPE_CHECKING:
     import subprocess
@@ -32,43 +34,40 @@ WRITE_RDB_SETTINGS = {"port": "0", "unixsocket": "trial.sock", "appendonly": "ye
 PROBE_RDB_FILE = "appendonlydir/appendonly.aof.1.base.rdb"
 
 
+def server_environment() -> dict[str, str]:
+    """Return the environment of this process for a server, without the password."""
+    environment = {name: value for name, value in os.environ.items() if name != PASSWORD_VARIABLE}
+    collation = environment.get("LC_ALL") or environment.get("LC_COLLATE") or environment.get("LANG")
+    if collation and not platforms.has_collation(collation):
+        environment["LC_ALL"] = "C"  # Valkey 8, for one, would exit
+    return environment
+
+
 def wait_for_rdb_version(read_header: Callable[[], bytes], has_exited: Callable[[], bool]) -> int:
     """Wait until a server has written `PROBE_RDB_FILE`, and return its RDB version, or 0 if it writes no file."""
-    deadline = clock.monotonic() + PROBE_SECONDS
-    while clock.monotonic() < deadline:
-        exited = has_exited()
-        version = parse_rdb_version(read_header())
-        if version or exited:
-            return version
-        time.sleep(_POLL_SECONDS)
-    return 0
+    wait_for_probe(lambda: has_exited() or parse_rdb_version(read_header()) > 0)
+    return parse_rdb_version(read_header())
 
 
-def wait_for_probe(has_exited: Callable[[], bool]) -> bool:
-    """Return whether a server exits within `PROBE_SECONDS`."""
+def wait_for_probe(is_done: Callable[[], bool]) -> bool:
+    """Return whether a probe is done within `PROBE_SECONDS`."""
     deadline = clock.monotonic() + PROBE_SECONDS
-    while not has_exited():
+    while not is_done():
         if clock.monotonic() >= deadline:
             return False
         time.sleep(_POLL_SECONDS)
     return True
 
 
-def accepts_settings(binary: str, environment: Mapping[str, str], settings: Mapping[str, str]) -> bool:
+def accepts_settings(binary: str, settings: Mapping[str, str]) -> bool:
     """Return whether a local binary accepts settings of this tool. Those of users need `planning.probe_config`."""
-    output = run_until_exit(binary, environment, _config_files({**NO_LISTEN_SETTINGS, **settings}))
+    output = run_until_exit(binary, _config_files({**NO_LISTEN_SETTINGS, **settings}))
     return output is not None and NO_LISTEN_MESSAGE in output
 
 
-def run_until_exit(
-    binary: str,
-    environment: Mapping[str, str],
-    files: Mapping[str, bytes],
-    *,
-    arguments: Sequence[str] = (CONFIG_FILE,),
-) -> str | None:
+def run_until_exit(binary: str, files: Mapping[str, bytes], *, arguments: Sequence[str] = (CONFIG_FILE,)) -> str | None:
     """Run a local binary in a directory with these files. Return its output, or None if it does not exit in time."""
-    with _run_probe(binary, environment, files, arguments) as (process, directory):
+    with _run_probe(binary, files, arguments) as (process, directory):
         if not wait_for_probe(lambda: process.poll() is not None):
             return None
         return (directory / "log").read_text(errors="replace")
@@ -78,9 +77,9 @@ def _config_files(settings: Mapping[str, str]) -> dict[str, bytes]:
     return {CONFIG_FILE: "".join(f"{key} {quote_arg(value)}\n" for key, value in settings.items()).encode()}
 
 
-def probe_rdb_version(binary: str, environment: Mapping[str, str]) -> int:
+def probe_rdb_version(binary: str) -> int:
     """Return the RDB version that a local binary writes, or 0 if it writes no snapshot."""
-    with _run_probe(binary, environment, _config_files(WRITE_RDB_SETTINGS), [CONFIG_FILE]) as (process, directory):
+    with _run_probe(binary, _config_files(WRITE_RDB_SETTINGS), [CONFIG_FILE]) as (process, directory):
 
         def read_header() -> bytes:
             with suppress(FileNotFoundError):
@@ -92,7 +91,7 @@ def probe_rdb_version(binary: str, environment: Mapping[str, str]) -> int:
 
 @contextmanager
 def _run_probe(
-    binary: str, environment: Mapping[str, str], files: Mapping[str, bytes], arguments: Sequence[str]
+    binary: str, files: Mapping[str, bytes], arguments: Sequence[str]
 ) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
     """Run a binary in a temporary directory, with its output in the file ``log``. Kill it when the block exits."""
     import subprocess
@@ -107,7 +106,7 @@ def _run_probe(
             process = subprocess.Popen(
                 [binary, str(directory / config), *flags],
                 cwd=directory,
-                env=environment,
+                env=server_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

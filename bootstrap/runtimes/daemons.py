@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.base import ControlAction
-from valkey_bootstrap.runtimes.binaries import server_environment
+from valkey_bootstrap.runtimes.binary_probes import server_environment
 
 if TYPE_CHECKING:
     import psutil

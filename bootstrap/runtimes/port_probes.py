@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from dataclasses import dataclass
 from typing import Literal
 
 import anyio
@@ -50,7 +49,7 @@ class LocalOrigin:
             except OSError:
                 # The name resolves to an IPv6 address, but the kernel does not support IPv6.
                 continue
-            result = await probe_address(sock, address, timeout=timeout, query=node_id_query(host, ask))
+            result = await probe_address(sock, address, timeout=timeout, host=host, ask=ask)
             if result.outcome == "open":
                 break
         return result
@@ -70,28 +69,18 @@ async def lookup_ips(host: str) -> list[str]:
         return []
 
 
-@dataclass(frozen=True, slots=True)
-class NodeIdQuery:
-    """How to query a server's node id. With TLS, its certificate must be valid for `host`."""
-
-    host: str
-    transport: ssl.SSLContext | Literal["plain"]
-
-
-def node_id_query(host: str, transport: ProbeTransport) -> NodeIdQuery | None:
-    return NodeIdQuery(host, transport) if transport else None
-
-
 async def probe_address(
     sock: socket.socket,
     address: tuple[str, int] | tuple[str, int, int, int],
     *,
     timeout: float,
-    query: NodeIdQuery | None,
+    host: str,
+    ask: ProbeTransport,
 ) -> ProbeResult:
-    """Connect a new socket to an IP literal, query the server's node id if `query` is set, and close the socket.
+    """Connect a new socket to an IP literal, query the server's node id if `ask` is set, and close the socket.
 
-    The connection is made in the network namespace in which the socket was created.
+    The connection is made in the network namespace in which the socket was created. With TLS, the server's certificate
+    must be valid for `host`.
     """
     loop = asyncio.get_running_loop()
     sock.setblocking(False)
@@ -105,20 +94,22 @@ async def probe_address(
             return ProbeResult("refused")
         except OSError:
             return ProbeResult("unreachable")
-        if query is None:
+        if ask is None:
             return ProbeResult("open", "")
-        return ProbeResult("open", await _query_node_id(sock, timeout, query))
+        return ProbeResult("open", await _query_node_id(sock, timeout, host, ask))
 
 
-async def _query_node_id(sock: socket.socket, timeout: float, query: NodeIdQuery) -> str:
+async def _query_node_id(
+    sock: socket.socket, timeout: float, host: str, transport: ssl.SSLContext | Literal["plain"]
+) -> str:
     content = b""
     try:
         with anyio.fail_after(timeout):
             reader, writer = await asyncio.open_connection(sock=sock)
             try:
                 # If `open_connection` did this and were cancelled, its transport could outlive the socket.
-                if query.transport != "plain":
-                    await writer.start_tls(query.transport, server_hostname=query.host)
+                if transport != "plain":
+                    await writer.start_tls(transport, server_hostname=host)
                 writer.write(MYID_COMMAND)
                 while not _is_complete(content):
                     chunk = await reader.read(MAX_REPLY_BYTES)

@@ -21,7 +21,7 @@ def read_log(node_dir: Path, tail: int | None) -> str:
     chunk = _read_log_chunk(node_dir / daemons.LOG_FILE, 0)
     if chunk is None:
         return ""
-    return _last_lines(chunk.text, tail)
+    return last_lines(chunk.text, tail)
 
 
 async def follow_log(node_dir: Path, tail: int | None) -> AsyncIterator[str]:
@@ -33,7 +33,7 @@ async def follow_log(node_dir: Path, tail: int | None) -> AsyncIterator[str]:
     min_interval, max_interval = FOLLOW_SECONDS
     interval = min_interval
     while chunk is not None:
-        lines = _last_lines(chunk.text, tail)
+        lines = last_lines(chunk.text, tail)
         if lines:
             yield lines
         tail = None
@@ -69,7 +69,7 @@ def _read_log_chunk(path: Path, offset: int | None) -> _LogChunk | None:
         return None
 
 
-def _last_lines(text: str, tail: int | None) -> str:
+def last_lines(text: str, tail: int | None) -> str:
     if tail is None:
         return text
     if tail == 0:

@@ -19,7 +19,7 @@ from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.server_config import DATA_DIR, server_arguments
-from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, probe_optional_settings
+from valkey_bootstrap.planning.server_versions import probe_optional_settings
 from valkey_bootstrap.planning.site import (
     ASSUMED_SERVER,
     ServerInfo,
@@ -29,7 +29,12 @@ from valkey_bootstrap.planning.site import (
 )
 from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.addresses import find_in_hosts_file
-from valkey_bootstrap.runtimes.binaries import BUNDLE_ENTRYPOINT, MODULES, parse_version_output
+from valkey_bootstrap.runtimes.binaries import (
+    BUNDLE_ENTRYPOINT,
+    MODULES,
+    parse_version_output,
+    require_supported_version,
+)
 from valkey_bootstrap.runtimes.binary_probes import (
     NO_LISTEN_MESSAGE,
     NO_LISTEN_SETTINGS,
@@ -140,13 +145,7 @@ class Images:
                 server = ServerInfo(flavor, version, image)
                 break
         server = replace(server or self._probe_version(image, inspected["Id"]), build=inspected["Id"])
-        if server.version < MIN_SERVER_VERSION:
-            raise RuntimeUnavailable(
-                f"the server in {image} is {server}, "
-                f"but {MIN_SERVER_VERSION[0]}.{MIN_SERVER_VERSION[1]} or newer is required",
-                code="server-too-old",
-                hint=f"use --image {DEFAULT_IMAGE}",
-            )
+        require_supported_version(server, f"the server in {image}", hint=f"use --image {DEFAULT_IMAGE}")
         return server
 
     def _probe_version(self, image: str, build: str) -> ServerInfo:

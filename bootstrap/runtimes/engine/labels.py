@@ -160,7 +160,7 @@ def _merge_node_entries(document: Mapping[str, Any], nodes: Sequence[dict[str, A
     reassigned if its primary is recorded as a replica or was removed. Nodes with data keep their actual slots and
     primaries when they start, regardless of the record.
     """
-    record = load_record(json.dumps({**document, "nodes": _sort_by_index(nodes)}), runtime=runtime, directory="")
+    record = load_record(json.dumps({**document, "nodes": sorted(nodes, key=_index_of)}), runtime=runtime, directory="")
     primaries = [node.name for node in record.nodes if node.role == "primary"]
     invalid_primaries = {node.primary for node in record.nodes} - {None, *primaries}
     node_count = record.spec["nodes"]
@@ -182,10 +182,6 @@ def _parse_member(labels: Labels) -> dict[str, Any]:
     if not isinstance(node, dict):
         raise ValueError("its labels contain no record")
     return migrate_node(node)
-
-
-def _sort_by_index(nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    return sorted(nodes, key=_index_of)
 
 
 def _index_of(node: Mapping[str, Any]) -> int:

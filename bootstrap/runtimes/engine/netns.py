@@ -17,7 +17,7 @@ from pathlib import Path
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.addresses import find_in_hosts_file
 from valkey_bootstrap.runtimes.base import ProbeTransport
-from valkey_bootstrap.runtimes.port_probes import node_id_query, probe_address
+from valkey_bootstrap.runtimes.port_probes import probe_address
 from valkey_bootstrap.runtimes.server_state import ProbeResult
 
 _CLONE_NEWNET = 0x40000000
@@ -56,7 +56,7 @@ class NamespaceOrigin:
         if isinstance(prepared, ProbeResult):
             return prepared
         sock, ip = prepared
-        return await probe_address(sock, (ip, port), timeout=timeout, query=node_id_query(host, ask))
+        return await probe_address(sock, (ip, port), timeout=timeout, host=host, ask=ask)
 
     def _prepare_socket(self, host: str, timeout: float) -> tuple[socket.socket, str] | ProbeResult:
         """Return a socket in the namespace and the host's IP address, or a `ProbeResult` on failure."""

@@ -14,11 +14,12 @@ from docker.errors import APIError, DockerException, ImageNotFound, NotFound
 from urllib3.exceptions import HTTPError
 
 from valkey_bootstrap import platforms
-from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, PortTaken, RuntimeUnavailable, UsageError
+from valkey_bootstrap.errors import BootstrapError, Conflict, PortTaken, RuntimeUnavailable, UsageError
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 from valkey_bootstrap.runtimes import local_ports
+from valkey_bootstrap.runtimes.base import not_running_error
 from valkey_bootstrap.runtimes.engine.connection import (
     engine_endpoint,
     engine_hostname,
@@ -244,12 +245,6 @@ def control_error(cluster: str, node: str, error: APIError) -> BootstrapError | 
             hint="a rootless engine needs cgroup v2 for this; use `valkey-bootstrap kill`, or local processes",
         )
     return None
-
-
-def not_running_error(cluster: str, node: str) -> NodeFailed:
-    return NodeFailed(
-        f"{node} is not running", code="not-running", hint=f"start it: `valkey-bootstrap start {cluster}`"
-    )
 
 
 def start_error(node: PlannedNode, error: APIError) -> BootstrapError | None:

@@ -54,10 +54,10 @@ NEWER_VALUES = [
 def test_the_tables_match_the_servers_replies(version):
     server = read_server(find_server(version))
     assert not server_versions.is_untested(server)
-    assert probe_rdb_version(server.path, os.environ) == server_versions.listed_rdb_version(server)
+    assert probe_rdb_version(server.path) == server_versions.listed_rdb_version(server)
     # A server that seems to be the newest of its kind is queried for every setting.
     newest = replace(server, version=(99, 0, 0))
-    asked = server_versions.probe_optional_settings(newest, partial(accepts_settings, server.path, os.environ))
+    asked = server_versions.probe_optional_settings(newest, partial(accepts_settings, server.path))
     assert asked == server_versions.listed_settings(server)
 
 

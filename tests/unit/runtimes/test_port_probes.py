@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 
-from valkey_bootstrap.runtimes.port_probes import NodeIdQuery, probe_address
+from valkey_bootstrap.runtimes.port_probes import probe_address
 
 
 def without_certificates(context):
@@ -27,10 +27,11 @@ async def test_a_probe_that_is_cancelled_as_its_handshake_ends_frees_its_file_de
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(30)
         address = listener.getsockname()
-        query = NodeIdQuery("localhost", client)
-        probe = asyncio.create_task(probe_address(socket.socket(), address, timeout=30, query=query))
+        probe = asyncio.create_task(probe_address(socket.socket(), address, timeout=30, host="localhost", ask=client))
         with await asyncio.to_thread(lambda: server.wrap_socket(listener.accept()[0], server_side=True)):
             await asyncio.wait([probe])
             assert probe.cancelled()
             # The new socket gets the same file descriptor.
-            assert (await probe_address(socket.socket(), address, timeout=30, query=None)).outcome == "open"
+            assert (
+                await probe_address(socket.socket(), address, timeout=30, host="localhost", ask=None)
+            ).outcome == "open"
