@@ -57,13 +57,8 @@ def make_ca(cluster: str) -> tuple[bytes, bytes]:
     """Create a CA for the nodes of one cluster, and return its certificate and private key as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"valkey-bootstrap {cluster}")])
-    certificate = (
-        _certificate_builder(name, name, key.public_key(), CA_VALIDITY_DAYS)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(is_ca=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .sign(key, hashes.SHA256())
-    )
+    builder = _certificate_builder(name, name, key.public_key(), CA_VALIDITY_DAYS, is_ca=True)
+    certificate = builder.sign(key, hashes.SHA256())
     return certificate.public_bytes(serialization.Encoding.PEM), _key_to_pem(key)
 
 
@@ -93,36 +88,29 @@ def _issue(
     assert isinstance(signer, ec.EllipticCurvePrivateKey), "authorities are made by `make_ca`"
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
-    builder = (
-        _certificate_builder(name, issuer.subject, key.public_key(), days)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(is_ca=False), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
-    )
-    for extension in extensions:
+    builder = _certificate_builder(name, issuer.subject, key.public_key(), days, is_ca=False)
+    authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
+    for extension in (authority, *extensions):
         builder = builder.add_extension(extension, critical=False)
     return builder.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), _key_to_pem(key)
 
 
-def certificate_hosts(certificate: bytes) -> frozenset[str]:
-    """Return the names and addresses that a certificate is valid for. Raises `ValueError` if it cannot be parsed."""
-    parsed = x509.load_pem_x509_certificate(certificate)
-    try:
-        names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return frozenset()
-    addresses = map(str, names.get_values_for_type(x509.IPAddress))
-    return frozenset([*names.get_values_for_type(x509.DNSName), *addresses])
-
-
-def has_alternative_names(certificate: bytes) -> bool:
-    """Return whether a certificate has the extension subjectAltName, whatever it contains."""
+def alternative_names(certificate: bytes) -> x509.SubjectAlternativeName | None:
+    """Return a certificate's subjectAltName, if it has one. Raises `UsageError` if it cannot be parsed."""
     try:
         extensions = x509.load_pem_x509_certificate(certificate).extensions
     except ValueError as error:
         raise not_pem_error("certificate") from error
-    return any(isinstance(extension.value, x509.SubjectAlternativeName) for extension in extensions)
+    return next((item.value for item in extensions if isinstance(item.value, x509.SubjectAlternativeName)), None)
+
+
+def certificate_hosts(certificate: bytes) -> frozenset[str]:
+    """Return the names and addresses that a certificate is valid for."""
+    names = alternative_names(certificate)
+    if names is None:
+        return frozenset()
+    addresses = map(str, names.get_values_for_type(x509.IPAddress))
+    return frozenset([*names.get_values_for_type(x509.DNSName), *addresses])
 
 
 def is_reusable(certificate: bytes, hosts: frozenset[str]) -> bool:
@@ -147,10 +135,7 @@ def node_hosts(node: PlannedNode) -> frozenset[str]:
 
 def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
     """Check that a user-supplied certificate is valid for all addresses that clients connect to."""
-    try:
-        covered = certificate_hosts(certificate)
-    except ValueError as error:
-        raise not_pem_error("certificate") from error
+    covered = certificate_hosts(certificate)
     required = {
         address.host for node in nodes for address in (node.addresses.control, node.addresses.announced) if address
     }
@@ -304,7 +289,7 @@ def _signing_time() -> dt.datetime:
 
 
 def _certificate_builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float, *, is_ca: bool
 ) -> x509.CertificateBuilder:
     # Backdate the certificate, or a machine whose clock is slightly behind would reject it as not yet valid.
     not_before = _signing_time() - dt.timedelta(hours=1)
@@ -316,6 +301,9 @@ def _certificate_builder(
         .serial_number(x509.random_serial_number())
         .not_valid_before(not_before)
         .not_valid_after(not_before + dt.timedelta(days=days))
+        .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
+        .add_extension(_key_usage(is_ca=is_ca), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 

@@ -184,14 +184,14 @@ def build_tls_files(
 
 
 def _user_files(spec: ClusterSpec, certificates: Certificates, stored: Secrets, *, exists: bool) -> dict[str, bytes]:
-    from valkey_bootstrap.operations.security.certificates import decrypt_key, has_alternative_names, to_pkcs8
+    from valkey_bootstrap.operations.security.certificates import alternative_names, decrypt_key, to_pkcs8
 
     certificate = certificates.certificate.encode()
     key = decrypt_key(certificates.key, certificates.passphrase or _key_passphrase(spec, stored) or None)
     files = {CA_FILE: certificates.ca.encode(), CERTIFICATE_FILE: certificate, KEY_FILE: key}
     # The clients of an existing cluster would reject a certificate without names.
     had_names = exists and CA_FILE in stored.files and Verification.from_files(stored.files).check_hostname
-    files |= Verification(check_hostname=had_names or has_alternative_names(certificate)).files
+    files |= Verification(check_hostname=had_names or alternative_names(certificate) is not None).files
     if uses_client_certificates(spec.settings):
         # No other certificate can be issued without the CA's key.
         files |= {CLIENT_CERTIFICATE_FILE: certificate, CLIENT_KEY_FILE: to_pkcs8(key)}

@@ -16,6 +16,7 @@ import anyio
 
 from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node, run_shielded
+from valkey_bootstrap.data.file_types import write_all
 from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_VERSIONS
 from valkey_bootstrap.data.snapshot import Snapshot, UnsupportedData
 from valkey_bootstrap.data.snapshot_summary import scan_snapshot
@@ -142,16 +143,9 @@ async def take_snapshots(
 
 def _store_chunk(files: Mapping[str, IO[bytes]], name: str, chunk: bytes) -> None:
     try:
-        _write_all(files[name], chunk)
+        write_all(files[name], chunk)
     except OSError as error:
         raise _write_error(f"the snapshot of {name}", error) from error
-
-
-def _write_all(file: IO[bytes], chunk: bytes) -> None:
-    # The file is unbuffered, because flushing a buffer on close would fail a second time.
-    rest = memoryview(chunk)
-    while rest:
-        rest = rest[file.write(rest) :]
 
 
 async def _wait_for_background_saves(clients: Clients, phase: PhaseReporter, timeout: float) -> None:

@@ -93,7 +93,7 @@ def test_a_full_disk_leaves_no_file(cluster, tmp_path, monkeypatch):
     def full(_file, _piece):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save._write_all", full)
+    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save.write_all", full)
     with pytest.raises(UsageError, match="No space left") as caught:
         cluster.save(tmp_path)
     assert (caught.value.code, list(tmp_path.iterdir())) == ("bad-folder", [])
