@@ -132,7 +132,7 @@ def _lines(report: Report, detail: _Detail, advice: Sequence[str]) -> Iterator[s
         if groups:
             yield f"   fix:  {texts.fix}"
     yield from (f"error: {gap}" for gap in sorted(report.gaps))
-    if not report.keyed_commands and not report.gaps:
+    if report.has_seen_nothing:
         yield "error: no command with a key reached the server"
     yield from advice
     if report.is_complete and not report.errors:

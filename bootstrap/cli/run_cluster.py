@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,10 @@ class ProvidedCluster:
 
     result: CreateResult
     is_kept: bool = False
+
+    @property
+    def handle(self) -> api.Cluster:
+        return api.make_handle(self.result.deployment, self.result)
 
     @property
     def is_disposable(self) -> bool:
@@ -172,8 +176,13 @@ class ClusterProvider:
 
     async def _create_on_default_port(self) -> ProvidedCluster | None:
         """Without the lock, a concurrent `run` could find the port free too, and then reach this one's server."""
-        with suppress(OSError, PortTaken), lock_port(DEFAULT_BASE_PORT):
-            return await self._create(replace(self.spec, base_port=DEFAULT_BASE_PORT))
+        with ExitStack() as locks:
+            try:
+                locks.enter_context(lock_port(DEFAULT_BASE_PORT))
+            except OSError:
+                return None
+            with suppress(PortTaken):
+                return await self._create(replace(self.spec, base_port=DEFAULT_BASE_PORT))
         return None
 
     async def _create(self, spec: ClusterSpec) -> ProvidedCluster:

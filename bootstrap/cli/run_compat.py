@@ -73,15 +73,20 @@ class CompatRun:
     async def following_own(self, server: Deployment, databases: int) -> AsyncIterator[dict[str, str]]:
         """Check the server of this `run` during the block. Yield the environment variables for the child process."""
         (node,) = server.nodes
+        following = self.following(server, node, databases, is_shared=False)
+        if not self.is_requested:
+            # Further runs report to the enclosing check: the Node.js helper may start one after this one has ended.
+            async with following:
+                yield {}
+            return
         has_other_server = node.addresses.host.port != DEFAULT_BASE_PORT and busy_ports([DEFAULT_BASE_PORT])
         with tempfile.TemporaryDirectory(prefix="valkey-bootstrap-") as directory:
-            environment = nested_runs.prepare_directory(Path(directory), self.ignore) | without_go_cache()
-            async with self.following(server, node, databases, is_shared=False):
-                # The Node.js helper may start its next `run` with these variables, after this one has ended.
-                yield environment if self.is_requested else {}
+            async with following:
+                yield nested_runs.prepare_directory(Path(directory), self.ignore) | without_go_cache()
             await nested_runs.collect_reports(Path(directory), self._report)
-        if not self._report.keyed_commands and not self._report.gaps:
-            self._advice += [_OTHER_SERVER_HINT] if has_other_server else []
+        if self._report.has_seen_nothing:
+            if has_other_server:
+                self._advice.append(_OTHER_SERVER_HINT)
             self._advice += _NOTHING_ARRIVED_HINTS
 
     @asynccontextmanager

@@ -9,8 +9,8 @@ import shlex
 import shutil
 import signal
 import textwrap
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, nullcontext, suppress
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -46,12 +46,13 @@ from valkey_bootstrap.redaction import mask_command_line
 if TYPE_CHECKING:
     from asyncio.subprocess import Process
 
-    from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.cli.output import OutputOptions
     from valkey_bootstrap.cli.run_cluster import ProvidedCluster
     from valkey_bootstrap.cli.run_compat import CompatRun
     from valkey_bootstrap.config.config_file import ConfigFile
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.planning.spec import ClusterSpec
+    from valkey_bootstrap.reconcile.deployment import Deployment
 
 _IGNORABLE_SIGNALS = platforms.available_signals("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
@@ -137,51 +138,26 @@ def _run_with_cluster(
         compat_flags.use_standalone_server(flags)
     if config is not None and not url_variables:
         url_variables = config.url_variables
-    login = pop_login(flags)
-    certificates = pop_certificates(flags)
     _check_variable_names(url_variables)
     child = ChildProcess(command)
-    sources = pop_sources(flags)
-    from valkey_bootstrap import api
-    from valkey_bootstrap.cli.run_cluster import ClusterProvider
-    from valkey_bootstrap.operations.cluster_compat.nested_runs import report_unchecked
-    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
-    from valkey_bootstrap.operations.observe.wrong_server import detect_wrong_server
-
-    embedded = api.make_spec(None, {})
-    defaults = {"name": embedded.name, "base_port": embedded.base_port, **image_defaults(login)}
-    spec, explicit_fields = read_spec(flags, ctx.output, defaults)
+    spec, create_options = _read_request(flags, ctx.output)
     if reuse and flags["name"] is not None:
         _decline_reuse(ctx.output)
         reuse = False
-    create_options = CreateOptions(
-        flags["timeout"],
-        owner=os.getpid(),
-        login=login,
-        certificates=certificates,
-        given=explicit_fields,
-        sources=api.make_sources(sources["from_"], sources["from_login"]),
-    )
+    from valkey_bootstrap.cli.run_cluster import ClusterProvider
+
     provider = ClusterProvider(spec, create_options, config, ctx)
 
     async def work() -> int:
         code = 0
         try:
-            async with provider.provide(reuse=reuse, is_check=is_check) as provided, AsyncExitStack() as stack:
+            async with provider.provide(reuse=reuse, is_check=is_check) as provided:
                 ctx.progress.close()
-                cluster = api.make_handle(provided.result.deployment, provided.result)
                 if not provided.is_disposable:
                     note_reused_cluster(provided.result, ctx.output)
-                environment = _child_environment(cluster, url_variables)
-                environment |= _make_run_cluster(provided, spec.state_root).as_env()
-                deployment = provided.result.deployment
-                if compat is not None:
-                    environment |= await stack.enter_async_context(compat.following_own(deployment, _databases(spec)))
-                else:
-                    report_unchecked(deployment.discovery.mode, _NOT_CHECKED)
-                # The report of a check says by itself that nothing has arrived.
-                async with nullcontext() if is_check else detect_wrong_server(deployment):
-                    code = await _run_child(child, provided, cluster, environment, ctx)
+                environment = _child_environment(provided, url_variables, spec.state_root)
+                async with _watching_traffic(provided.result.deployment, spec, compat) as check_variables:
+                    code = await _run_child(child, provided, environment | check_variables, ctx)
         except BootstrapError as failure:
             if not code:
                 raise
@@ -191,6 +167,44 @@ def _run_with_cluster(
 
     with noting_conflicting_cluster(spec, ctx.output):
         return ctx.run(work, abort_hint=signals.RERUN_HINT)
+
+
+def _read_request(flags: dict[str, Any], output: OutputOptions) -> tuple[ClusterSpec, CreateOptions]:
+    """Return the cluster that the flags describe, and how to create it."""
+    login = pop_login(flags)
+    certificates = pop_certificates(flags)
+    sources = pop_sources(flags)
+    from valkey_bootstrap import api
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+
+    embedded = api.make_spec(None, {})
+    defaults = {"name": embedded.name, "base_port": embedded.base_port, **image_defaults(login)}
+    spec, explicit_fields = read_spec(flags, output, defaults)
+    return spec, CreateOptions(
+        flags["timeout"],
+        owner=os.getpid(),
+        login=login,
+        certificates=certificates,
+        given=explicit_fields,
+        sources=api.make_sources(sources["from_"], sources["from_login"]),
+    )
+
+
+@asynccontextmanager
+async def _watching_traffic(
+    deployment: Deployment, spec: ClusterSpec, compat: CompatRun | None
+) -> AsyncIterator[dict[str, str]]:
+    """Check the clients' commands during the block, and that they arrive. Yield the variables that this needs."""
+    from valkey_bootstrap.operations.cluster_compat.nested_runs import report_unchecked
+    from valkey_bootstrap.operations.observe.wrong_server import detect_wrong_server
+
+    if compat is None:
+        report_unchecked(deployment.discovery.mode, _NOT_CHECKED)
+    following = compat.following_own(deployment, _databases(spec)) if compat else nullcontext({})
+    # The report of a check says by itself that nothing has arrived.
+    detecting = nullcontext() if compat and compat.is_requested else detect_wrong_server(deployment)
+    async with following as variables, detecting:
+        yield variables
 
 
 def _run_with_monitor(
@@ -276,7 +290,7 @@ def _decline_reuse(output: OutputOptions) -> None:
 
 
 async def _run_child(
-    child: ChildProcess, provided: ProvidedCluster, cluster: Cluster, environment: Mapping[str, str], ctx: CliContext
+    child: ChildProcess, provided: ProvidedCluster, environment: Mapping[str, str], ctx: CliContext
 ) -> int:
     """Run the child process and return its exit code. Signals are forwarded to it while it runs."""
     import anyio.lowlevel
@@ -293,7 +307,7 @@ async def _run_child(
         await anyio.lowlevel.checkpoint()
         signal_handler.on_first_signal(announce_removal)
         if output.shows_messages:
-            create_output.report_ready(cluster, output, f": running {child}")
+            create_output.report_ready(provided.handle, output, f": running {child}")
         return await child.run(environment)
 
 
@@ -304,11 +318,16 @@ def _check_variable_names(names: Sequence[str]) -> None:
             raise UsageError(f"--url-env: {name!r} is not a valid environment variable name", hint=hint)
 
 
-def _child_environment(cluster: Cluster, url_variables: Sequence[str]) -> dict[str, str]:
-    credentials = create_output.get_create_result(cluster).deployment.credentials
+def _child_environment(
+    provided: ProvidedCluster, url_variables: Sequence[str], state_root: StateRoot
+) -> dict[str, str]:
+    cluster = provided.handle
     # `Cluster.url` would query the servers again.
-    url = format_url(create_output.seed_node(cluster).addresses.host, credentials)
-    return child_environment(os.environ, create_output.cluster_env_vars(cluster), dict.fromkeys(url_variables, url))
+    url = format_url(create_output.seed_node(cluster).addresses.host, provided.result.deployment.credentials)
+    environment = child_environment(
+        os.environ, create_output.cluster_env_vars(cluster), dict.fromkeys(url_variables, url)
+    )
+    return environment | _make_run_cluster(provided, state_root).as_env()
 
 
 def _make_run_cluster(provided: ProvidedCluster, state_root: StateRoot) -> RunCluster:

@@ -174,7 +174,7 @@ class Follower:
         self._is_following = False
         while not self._is_following:
             if not isinstance(cause, Unreachable):
-                self.check.add_gap(f"the check paused, because {cause.message}")
+                self._add_pause(cause)
             await self.client.aclose()
             try:
                 self._add_sample(await _take_sample(self.client))
@@ -182,11 +182,14 @@ class Follower:
                 self._is_following = True
             except BootstrapError as error:
                 if self._is_ending:
-                    self.check.add_gap(f"the check paused, because {error.message}")
+                    self._add_pause(error)
                     return
                 cause = error
                 await anyio.sleep(_RECONNECT_SECONDS if isinstance(cause, Unreachable) else _SAMPLE_SECONDS)
         await self._request_end()
+
+    def _add_pause(self, cause: BootstrapError) -> None:
+        self.check.add_gap(f"the check paused, because {cause.message}")
 
     def _require_safe(self) -> None:
         server_samples.require_standalone_primary(self.sample, str(self.address))

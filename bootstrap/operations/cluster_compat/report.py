@@ -91,6 +91,11 @@ class Report:
     def is_complete(self) -> bool:
         return self.keyed_commands > 0 and not self.gaps
 
+    @property
+    def has_seen_nothing(self) -> bool:
+        """Whether no command with a key has arrived, and no gap explains that."""
+        return not self.keyed_commands and not self.gaps
+
     def add(self, subject: Subject, keys: Collection[bytes] = (), count: int = 1) -> None:
         """Count a call. Of `KeySlots`, an example shows the first key of each slot."""
         finding = self.findings.get(subject) or self._finding_for(subject)
