@@ -5,65 +5,17 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import NamedTuple
 
 from valkey_bootstrap.cli.style import Style
+from valkey_bootstrap.operations.cluster_compat.command_rules import KINDS
 from valkey_bootstrap.operations.cluster_compat.ignore_list import entry_for
-from valkey_bootstrap.operations.cluster_compat.report import (
-    KILL,
-    KILLED_GAP,
-    MAX_EXAMPLES,
-    WARNING_KINDS,
-    Finding,
-    Kind,
-    Report,
-    Subject,
-)
+from valkey_bootstrap.operations.cluster_compat.report import KILL, KILLED_GAP, MAX_EXAMPLES, Finding, Report, Subject
 from valkey_bootstrap.operations.cluster_compat.services import refusing_services
 from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.text import plural
-
-
-class _Texts(NamedTuple):
-    title: str
-    fix: str
-
-
-_TEXTS: Mapping[Kind, _Texts] = {
-    "cross-slot": _Texts(
-        "a command with keys in different slots",
-        "give the keys one hash tag, as in {user:1}:cart, or split the command",
-    ),
-    "transaction": _Texts(
-        "a transaction with keys in different slots",
-        "give the keys one hash tag, or omit MULTI if it need not be atomic",
-    ),
-    "undeclared-key": _Texts(
-        "a script with an undeclared key in another slot",
-        "pass all its keys as key arguments, and give them one hash tag",
-    ),
-    "sort-pattern": _Texts(
-        "a sort pattern that can leave the slot of the key",
-        "put the key's hash tag before the *; needs Valkey 8.0.2 or Redis 7.4.2",
-    ),
-    "no-cluster": _Texts("a script with the flag no-cluster", "remove the flag once the script stays in one slot"),
-    "database": _Texts(
-        "a database that the cluster lacks",
-        "use database 0 with key prefixes; Valkey 9 can raise cluster-databases",
-    ),
-    "one-node": _Texts(
-        "a command that covers only one node",
-        "send it to every primary; only some clients do that for you",
-    ),
-    "script-load": _Texts(
-        "a script that is loaded once, and called on several slots",
-        "send it again after NOSCRIPT; only some clients load it on every primary",
-    ),
-    "refused": _Texts("a command refused by", "remove or change it, or tolerate its error"),
-}
 
 _LABEL = re.compile(r"^ *(error|warning|hint|note|fix):(?= )")
 _COLORS = {"error": "red", "warning": "yellow"}
@@ -107,7 +59,7 @@ def format_entries(report: Report, entries: Sequence[str], *, with_errors: bool)
     unmatched = [quote(entry) for entry in entries if entry not in report.matched_entries]
     if unmatched:
         yield f"note: these entries of cluster_compat_ignore matched nothing: {', '.join(unmatched)}"
-    needed = {entry_for(subject) for subject in report.findings if subject.kind not in WARNING_KINDS} - {""}
+    needed = {entry_for(subject) for subject in report.findings if KINDS[subject.kind].level == "error"} - {""}
     if KILLED_GAP in report.gaps:
         needed.add(entry_for(KILL))
     if needed and with_errors:
@@ -117,20 +69,20 @@ def format_entries(report: Report, entries: Sequence[str], *, with_errors: bool)
 
 
 def _lines(report: Report, detail: _Detail, advice: Sequence[str]) -> Iterator[str]:
-    for kind, texts in _TEXTS.items():
+    for kind, info in KINDS.items():
         groups: dict[str, list[Subject]] = {}
         for subject in sorted(report.findings, key=lambda subject: (-report.findings[subject].count, subject)):
             if subject.kind == kind:
-                title = f"{texts.title} {refusing_services(subject.command)}" if kind == "refused" else texts.title
+                title = f"{info.title} {refusing_services(subject.command)}" if kind == "refused" else info.title
                 groups.setdefault(title, []).append(subject)
         for title, subjects in groups.items():
             shown = subjects[: detail.rows_per_kind]
             omitted = f" ({len(shown)} of {len(subjects)}; -v shows all)" if len(shown) < len(subjects) else ""
-            yield f"{'warning' if kind in WARNING_KINDS else 'error'}: {title}{omitted}"
+            yield f"{info.level}: {title}{omitted}"
             for subject in shown:
                 yield from _row(subject, report.findings[subject], detail)
         if groups:
-            yield f"   fix:  {texts.fix}"
+            yield f"   fix:  {info.fix}"
     yield from (f"error: {gap}" for gap in sorted(report.gaps))
     if report.has_seen_nothing:
         yield "error: no command with a key reached the server"

@@ -1,4 +1,7 @@
-"""Judges the commands that fail on a cluster for other reasons than their keys, or that cover only one node."""
+"""Lists the kinds of findings, and judges the commands that fail for other reasons than their keys, or cover one node.
+
+A new error or warning about a command needs only this file: an entry in `KINDS`, and a rule in `COMMAND_RULES`.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,63 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from valkey_bootstrap.operations.cluster_compat.monitor_lines import unescape
-from valkey_bootstrap.operations.cluster_compat.report import Kind
 from valkey_bootstrap.planning.server_versions import SortPatterns
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.rules.command_info import sort_options
 from valkey_bootstrap.reconcile.rules.commands import is_keyspace_channel
+
+Kind = Literal[
+    "cross-slot", "transaction", "undeclared-key", "sort-pattern", "no-cluster", "database",
+    "one-node", "script-load", "refused",
+]  # fmt: skip
+
+
+class KindInfo(NamedTuple):
+    """How a report shows the findings of one kind. Only an error fails the check."""
+
+    title: str
+    fix: str
+    level: Literal["error", "warning"] = "error"
+
+
+KINDS: Mapping[Kind, KindInfo] = {
+    "cross-slot": KindInfo(
+        "a command with keys in different slots",
+        "give the keys one hash tag, as in {user:1}:cart, or split the command",
+    ),
+    "transaction": KindInfo(
+        "a transaction with keys in different slots",
+        "give the keys one hash tag, or omit MULTI if it need not be atomic",
+    ),
+    "undeclared-key": KindInfo(
+        "a script with an undeclared key in another slot",
+        "pass all its keys as key arguments, and give them one hash tag",
+    ),
+    "sort-pattern": KindInfo(
+        "a sort pattern that can leave the slot of the key",
+        "put the key's hash tag before the *; needs Valkey 8.0.2 or Redis 7.4.2",
+    ),
+    "no-cluster": KindInfo("a script with the flag no-cluster", "remove the flag once the script stays in one slot"),
+    "database": KindInfo(
+        "a database that the cluster lacks",
+        "use database 0 with key prefixes; Valkey 9 can raise cluster-databases",
+    ),
+    "one-node": KindInfo(
+        "a command that covers only one node",
+        "send it to every primary; only some clients do that for you",
+        level="warning",
+    ),
+    "script-load": KindInfo(
+        "a script that is loaded once, and called on several slots",
+        "send it again after NOSCRIPT; only some clients load it on every primary",
+        level="warning",
+    ),
+    "refused": KindInfo("a command refused by", "remove or change it, or tolerate its error", level="warning"),
+}
+"""In the order of the report."""
 
 _DATABASE_NUMBER = re.compile(rb"\d{1,10}")
 _WILDCARD = re.compile(rb"[*?\[\\]")

@@ -2,23 +2,24 @@
 
 The helpers for Go and Node.js start a `run` for each package or test file, so their tests never use the server of the
 enclosing one. Each therefore checks its own server, and leaves the report in a directory that only the user can access.
-A file is empty until its `run` has ended.
+A file is empty until its `run` has ended. It has JSON, since that `run` may belong to another installation.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import pickle
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import anyio
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.operations.cluster_compat.report import Report
+from valkey_bootstrap.operations.cluster_compat.command_rules import KINDS
+from valkey_bootstrap.operations.cluster_compat.report import Finding, Report, Subject
 
 REPORTS_ENV_VAR = "VALKEY_BOOTSTRAP_REPORTS"
 
@@ -29,6 +30,7 @@ _POLL_SECONDS = 0.05
 _SUFFIX = ".report"
 _ENTRIES_FILE = "ignore.json"
 _UNFINISHED = "a nested `run` was killed or is still running, so its commands are missing"
+_UNREADABLE = "the report of a nested `run` cannot be read, so its commands are missing; use one version for both"
 
 
 def prepare_directory(directory: Path, entries: Sequence[str]) -> dict[str, str]:
@@ -65,23 +67,59 @@ def publishing(report: Report, directory: Path) -> Iterator[None]:
     finally:
         partial_file = Path(name).with_suffix(".partial")
         with suppress(FileNotFoundError):  # the enclosing check has ended
-            partial_file.write_bytes(pickle.dumps(report))
+            partial_file.write_text(_encode_report(report))
             partial_file.replace(name)
 
 
 async def collect_reports(directory: Path, report: Report) -> None:
     """Wait for the nested `run` commands, and add their reports to `report`."""
     deadline = anyio.current_time() + EXIT_SECONDS
-    contents = await in_thread(_read_files, directory)
-    while not all(contents) and anyio.current_time() < deadline:
+    while await in_thread(_has_empty_file, directory) and anyio.current_time() < deadline:
         await anyio.sleep(_POLL_SECONDS)
-        contents = await in_thread(_read_files, directory)
-    for content in contents:
-        if content:
-            report.merge(pickle.loads(content))  # noqa: S301 -- only this user's own processes can write there
-        else:
-            report.gaps.add(_UNFINISHED)
+    for nested in await in_thread(_read_reports, directory):
+        report.merge(nested)
 
 
-def _read_files(directory: Path) -> list[bytes]:
-    return [file.read_bytes() for file in directory.glob(f"*{_SUFFIX}")]
+def _has_empty_file(directory: Path) -> bool:
+    return any(file.lstat().st_size == 0 for file in directory.glob(f"*{_SUFFIX}"))
+
+
+def _read_reports(directory: Path) -> list[Report]:
+    reports = []
+    for file in directory.glob(f"*{_SUFFIX}"):
+        try:
+            content = file.read_bytes()
+            reports.append(_decode_report(content) if content else Report(gaps={_UNFINISHED}))
+        except (OSError, ValueError, TypeError, KeyError):
+            reports.append(Report(gaps={_UNREADABLE}))
+    return reports
+
+
+def _encode_report(report: Report) -> str:
+    findings = [
+        [*subject, finding.count, list(finding.examples.values())] for subject, finding in report.findings.items()
+    ]
+    fields = asdict(replace(report, findings={})) | {"findings": findings}
+    return json.dumps(fields, default=lambda value: value.hex() if isinstance(value, bytes) else sorted(value))
+
+
+def _decode_report(content: bytes) -> Report:
+    """Raise `ValueError`, `TypeError` or `KeyError` for a report with other fields or kinds than this version has."""
+    fields = dict(json.loads(content))
+    report = Report(
+        keyed_commands=int(fields.pop("keyed_commands")),
+        slots=set(fields.pop("slots")),
+        gaps=set(map(str, fields.pop("gaps"))),
+        ignored_calls=int(fields.pop("ignored_calls")),
+        matched_entries=set(fields.pop("matched_entries")),
+    )
+    for kind, command, script, count, examples in fields.pop("findings"):
+        if kind not in KINDS:
+            raise KeyError(kind)
+        finding = Finding(int(count))
+        for keys in examples:
+            finding.add_example(map(bytes.fromhex, keys))
+        report.add_finding(Subject(kind, bytes.fromhex(command), bytes.fromhex(script)), finding)
+    if fields:
+        raise KeyError(*fields)
+    return report

@@ -6,14 +6,9 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-Kind = Literal[
-    "cross-slot", "transaction", "undeclared-key", "sort-pattern", "no-cluster", "database",
-    "one-node", "script-load", "refused",
-]  # fmt: skip
-
-WARNING_KINDS: frozenset[Kind] = frozenset({"one-node", "script-load", "refused"})
+from valkey_bootstrap.operations.cluster_compat.command_rules import KINDS, Kind
 
 KeySlots = dict[bytes, int]
 """Key -> its slot."""
@@ -81,7 +76,7 @@ class Report:
 
     @property
     def errors(self) -> int:
-        return sum(subject.kind not in WARNING_KINDS for subject in self.findings)
+        return sum(KINDS[subject.kind].level == "error" for subject in self.findings)
 
     @property
     def warnings(self) -> int:

@@ -3,12 +3,12 @@
 import io
 import os
 import tomllib
-from typing import get_args
 
 from tests.support.paths import PROJECT
 from valkey_bootstrap.cli.compat_report import format_entries, format_report
 from valkey_bootstrap.cli.style import Style
-from valkey_bootstrap.operations.cluster_compat.report import KILLED_GAP, WARNING_KINDS, Kind, Report, Subject
+from valkey_bootstrap.operations.cluster_compat.command_rules import KINDS
+from valkey_bootstrap.operations.cluster_compat.report import KILLED_GAP, Report, Subject
 
 SCREEN = os.terminal_size((80, 24))
 
@@ -27,7 +27,7 @@ def test_the_readme_shows_a_real_report():
 
 def test_every_kind_of_error_fits_one_screen_with_its_most_frequent_finding():
     report = Report(keyed_commands=1)
-    for kind in set(get_args(Kind)) - WARNING_KINDS:
+    for kind in [kind for kind, info in KINDS.items() if info.level == "error"]:
         for number in (*range(50), 7):
             report.add(Subject(kind, b"CMD%d" % number), [b"a", b"b"])
     lines = lines_of(report)
