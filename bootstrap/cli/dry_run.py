@@ -123,13 +123,13 @@ def cluster_commands(plan: Plan, *, has_acl_file: bool = False) -> list[dict[str
 def _replication_commands(plan: Plan) -> list[dict[str, str]]:
     """Return the equivalent of `cluster_commands` without cluster mode. The nodes' files name the primary."""
     from valkey_bootstrap.operations.drivers.replication.sentinels import STARTUP_PERIODS, STEADY_PERIODS
-    from valkey_bootstrap.reconcile.config_overrides import fast_sync_override
+    from valkey_bootstrap.reconcile.config_overrides import immediate_sync_override
     from valkey_bootstrap.reconcile.readiness import write_check_commands
 
     [primary] = plan.primaries
     address = primary_address(plan, primary.name)
     commands = [_start_command(plan, node) for node in plan.servers]
-    override = fast_sync_override(plan)
+    override = immediate_sync_override(plan)
     if override:
         commands += [_config_set_command(node, override.temporary) for node in plan.servers]
     commands += [_NodeCommand(node.name, f"REPLICAOF {address.host} {address.port}") for node in plan.replicas]
@@ -177,7 +177,7 @@ def _readiness_check_commands(plan: Plan) -> Iterator[_NodeCommand]:
 
 
 def _restore_command(node: PlannedNode, keys: Iterable[str], *, is_managed: bool) -> _NodeCommand:
-    from valkey_bootstrap.reconcile.node_settings import DEFAULTS
+    from valkey_bootstrap.reconcile.rules.temporary_settings import DEFAULTS
 
     originals = {key: node.setting(key, DEFAULTS[key]) if is_managed else "<previous value>" for key in keys}
     return _config_set_command(node, originals)

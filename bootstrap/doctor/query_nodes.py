@@ -13,6 +13,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_PROBE, may_have_script_bug, shows_script_bug
+from valkey_bootstrap.reconcile.rules.temporary_settings import DEFAULTS
 from valkey_bootstrap.reconcile.rules.views import Views, parse_info
 
 SETTINGS = (
@@ -20,7 +21,7 @@ SETTINGS = (
     "cluster-announce-bus-port", "cluster-announce-hostname", "cluster-announce-ip", "cluster-announce-port",
     "cluster-announce-tls-port",
     "cluster-blacklist-ttl", "cluster-replica-no-failover", "cluster-require-full-coverage",
-    "cluster-node-timeout", "cluster-ping-interval", "repl-diskless-load", "repl-diskless-sync-delay",
+    *DEFAULTS,
     "client-output-buffer-limit", "repl-diskless-sync", "repl-ping-replica-period", "repl-timeout",
     "replica-announce-ip", "replica-announce-port", "replica-ignore-maxmemory", "replica-read-only",
     "dir", "logfile", "maxmemory", "min-replicas-to-write",

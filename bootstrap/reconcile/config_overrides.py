@@ -22,12 +22,9 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.node_settings import (
-    DEFAULTS,
-    NODE_TIMEOUT,
-    PING_INTERVAL,
     SettingsByNode,
-    fast_sync_settings,
     fetch_run_ids,
+    immediate_sync_settings,
     read_settings,
 )
 from valkey_bootstrap.reconcile.rules.commands import config_set
@@ -36,6 +33,11 @@ from valkey_bootstrap.reconcile.rules.ping_interval import (
     MIGRATION_NODE_TIMEOUT,
     GossipTiming,
     initial_timing,
+)
+from valkey_bootstrap.reconcile.rules.temporary_settings import (
+    DEFAULTS,
+    NODE_TIMEOUT,
+    PING_INTERVAL,
     leftover_overrides,
 )
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, responding_servers
@@ -70,11 +72,6 @@ def live_change_settings(timing: GossipTiming) -> Mapping[str, str]:
 def growth_settings(timing: GossipTiming) -> Mapping[str, str]:
     """Return `live_change_settings` for a cluster that gains empty replicas. Those with keys sync as before."""
     return {**live_change_settings(timing), "repl-diskless-load": "on-empty-db"}
-
-
-def rejoin_settings(timing: GossipTiming) -> Mapping[str, str]:
-    """Return the settings for a restarted server that needs a full sync. It keeps its keys until that has succeeded."""
-    return {PING_INTERVAL: str(timing.ping), "repl-diskless-load": "swapdb"}
 
 
 def can_speed_up_load(plan: Plan) -> bool:
@@ -121,9 +118,9 @@ def managed_override(plan: Plan, factory: OverrideFactory = formation_settings) 
     return ConfigOverride(factory(timing), timing)
 
 
-def fast_sync_override(plan: Plan) -> ConfigOverride | None:
-    """Return the override with the `fast_sync_settings`, or None if the servers need none."""
-    temporary = fast_sync_settings(dict(plan.servers[0].settings))
+def immediate_sync_override(plan: Plan) -> ConfigOverride | None:
+    """Return the override with the `immediate_sync_settings`, or None if the servers need none."""
+    temporary = immediate_sync_settings(dict(plan.servers[0].settings))
     return ConfigOverride(temporary) if temporary and plan.replicas else None
 
 

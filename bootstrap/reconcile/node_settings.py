@@ -12,23 +12,11 @@ from valkey_bootstrap.reconcile.rules.views import as_map, parse_info
 
 SettingsByNode = Mapping[str, Mapping[str, str]]
 
-NODE_TIMEOUT = "cluster-node-timeout"
-PING_INTERVAL = "cluster-ping-interval"
-
-DEFAULTS: Mapping[str, str] = {
-    # The values of settings that a server's configuration does not mention. A ping interval of 0 means half the node
-    # timeout.
-    NODE_TIMEOUT: "15000",
-    PING_INTERVAL: "0",
-    "repl-diskless-sync-delay": "5",
-    "repl-diskless-load": "disabled",
-}
-
 _ROLE_SETTINGS = frozenset({"replicaof", "slaveof"})
 """The settings that change with a node's role."""
 
 
-def fast_sync_settings(configured: Mapping[str, str]) -> dict[str, str]:
+def immediate_sync_settings(configured: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that make servers without cluster mode sync immediately, as they do by default.
 
     Users may pass a configuration file with the servers' own defaults.

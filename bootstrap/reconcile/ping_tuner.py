@@ -11,7 +11,6 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, adjust_setting
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.node_settings import NODE_TIMEOUT, PING_INTERVAL
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.ping_interval import (
     FAST_GOSSIP,
@@ -23,6 +22,7 @@ from valkey_bootstrap.reconcile.rules.ping_interval import (
     nodes_awaiting_timeout,
     select_pingers,
 )
+from valkey_bootstrap.reconcile.rules.temporary_settings import NODE_TIMEOUT, PING_INTERVAL
 from valkey_bootstrap.reconcile.rules.views import Views
 
 ROUND_TRIPS_IN_TIMEOUT = 10

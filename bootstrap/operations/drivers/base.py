@@ -80,7 +80,9 @@ class ModeDriver(Protocol):
 
     # Settings.
 
-    def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
+    def shorten_gossip_and_sync_delays(
+        self, ctx: ManagedContext, clients: Clients
+    ) -> AbstractAsyncContextManager[object]:
         """Speed up gossip and syncs during a block, on those of these servers that respond. They may have clients."""
 
     async def update_credentials(self, ctx: ManagedContext) -> None:

@@ -44,14 +44,14 @@ async def start_if_stopped(
     return await start_nodes(await ctx.refreshed(), names, disposable=disposable)
 
 
-def fast_resync(ctx: ManagedContext, starting: Collection[str] = ()) -> AbstractAsyncContextManager[object]:
+def answer_syncs_at_once(ctx: ManagedContext, starting: Collection[str] = ()) -> AbstractAsyncContextManager[object]:
     """Make the working nodes answer the servers that start in a block at once.
 
     With its normal settings, a primary delays a requested sync by a second or more. The request arrives milliseconds
     after the start, so the override has to precede it.
     """
     working = ctx.running.difference(ctx.state.lost_nodes, starting)
-    return driver_for(ctx.deployment).fast_gossip(ctx, ctx.clients.only(working))
+    return driver_for(ctx.deployment).shorten_gossip_and_sync_delays(ctx, ctx.clients.only(working))
 
 
 async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:

@@ -53,7 +53,7 @@ async def temporarily_started(
             await start_if_stopped(ctx.for_step(quiet=True), names)
         running = ctx.clients.only({*names, *ctx.running})
         if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
-            async with driver_for(ctx.deployment).fast_gossip(ctx, running):
+            async with driver_for(ctx.deployment).shorten_gossip_and_sync_delays(ctx, running):
                 await poll_until(running, _describe_unlinked_replicas, _SYNC_SECONDS)
         yield
     finally:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
-from valkey_bootstrap.operations.drivers.dispatch import driver_for, fast_resync, start_if_stopped
+from valkey_bootstrap.operations.drivers.dispatch import answer_syncs_at_once, driver_for, start_if_stopped
 from valkey_bootstrap.operations.drivers.undo_faults import undo_node_faults
 from valkey_bootstrap.operations.lifecycle.create import create_locked
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
@@ -53,7 +53,7 @@ async def start_selected(
         names = {(await find_node(cluster, ref)).name for ref in refs}
         await ctx.load_plan()
         await undo_node_faults(ctx, names)
-        async with fast_resync(ctx, names):
+        async with answer_syncs_at_once(ctx, names):
             async with naming_orphans(cluster.name, cluster.runtime):
                 await start_if_stopped(ctx, names)
             await driver_for(cluster).join(ctx, names)

@@ -8,7 +8,7 @@ from functools import partial
 
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
-from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, fast_resync, start_if_stopped
+from valkey_bootstrap.operations.drivers.dispatch import answer_syncs_at_once, converge, driver_for, start_if_stopped
 from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.observe.status import Status, make_status
@@ -32,7 +32,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
         await ctx.load_plan()
         with reporter.phase("heal", "Healing", "Healed") as phase:
             on_progress = partial(phase.progress, 0)
-            async with fast_resync(ctx):
+            async with answer_syncs_at_once(ctx):
                 await undo_blocking_faults(ctx)
                 await start_if_stopped(ctx.for_step(quiet=True))
                 # Returning nodes have stale data, so they must first learn the current primaries.

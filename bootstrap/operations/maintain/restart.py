@@ -13,9 +13,9 @@ from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import (
+    answer_syncs_at_once,
     converge,
     driver_for,
-    fast_resync,
     start_if_stopped,
     stop_if_running,
 )
@@ -348,7 +348,7 @@ class RollingRestart:
             return await converge(self.ctx, on_progress=on_progress)
         on_progress(listing(names, 3))
         await self.ctx.check_data_loss()
-        async with fast_resync(self.ctx, names):
+        async with answer_syncs_at_once(self.ctx, names):
             # An interruption must not leave a server stopped.
             await run_uninterrupted(partial(self._stop_and_start, names), self.ctx.reporter, _until_running(names))
             return await converge(self.ctx, on_progress=on_progress, tolerated=tolerated)

@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE, config_set
-from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
+from valkey_bootstrap.reconcile.rules.temporary_settings import confirmed_leftovers
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, responding_servers
 from valkey_bootstrap.redaction import is_secret_name
 from valkey_bootstrap.text import listing

@@ -10,7 +10,7 @@ from valkey_bootstrap.reconcile.config_overrides import restore_originals
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.node_settings import SettingsByNode, read_settings
-from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
+from valkey_bootstrap.reconcile.rules.temporary_settings import confirmed_leftovers
 
 
 async def find_leftovers(clients: Clients, originals: SettingsByNode) -> SettingsByNode:

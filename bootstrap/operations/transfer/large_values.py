@@ -10,8 +10,8 @@ from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, apply_override, external_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.node_settings import NODE_TIMEOUT
-from valkey_bootstrap.reconcile.rules.ping_interval import MARKERS, MIGRATION_NODE_TIMEOUT
+from valkey_bootstrap.reconcile.rules.ping_interval import MIGRATION_NODE_TIMEOUT
+from valkey_bootstrap.reconcile.rules.temporary_settings import MARKERS, NODE_TIMEOUT
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 LARGE_BYTES = 1 << 18

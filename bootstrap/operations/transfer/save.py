@@ -31,7 +31,7 @@ from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, apply_ov
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
-from valkey_bootstrap.reconcile.rules.ping_interval import MARKERS
+from valkey_bootstrap.reconcile.rules.temporary_settings import MARKERS
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, parse_info, responding_servers
 from valkey_bootstrap.text import listing, plural
 

@@ -15,10 +15,8 @@ own ping to that node (`clusterProcessGossipSection`), so some pairs of nodes wo
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
-from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
@@ -66,42 +64,6 @@ TIMEOUTS = (500, 1000, 2000, 4000, 5000, 8000, 15000)
 
 MIGRATION_NODE_TIMEOUT = 60000
 """The node timeout in milliseconds during key-by-key migration: a server blocks while it sends a large value."""
-
-MARKERS: Mapping[str, str] = {"cluster-ping-interval": str(SLOW_GOSSIP.ping), "repl-diskless-sync-delay": "0"}
-"""The settings by which later commands recognise an override, with values that suit any cluster."""
-
-_TEMPORARY_VALUES: Mapping[str, frozenset[str]] = {
-    # Every temporary value that this tool sets. They identify the overrides that an interrupted command left behind.
-    "cluster-node-timeout": frozenset(map(str, (*TIMEOUTS, MIGRATION_NODE_TIMEOUT))),
-    "cluster-ping-interval": frozenset({str(FAST_GOSSIP.ping), str(SLOW_GOSSIP.ping)}),
-    "repl-diskless-sync-delay": frozenset({"0"}),
-    "repl-diskless-load": frozenset({"on-empty-db", "swapdb"}),
-    "bind": frozenset({LOOPBACK}),
-}
-
-
-def leftover_overrides(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings that an interrupted formation left on a node, with their original values.
-
-    A value that formation never sets is omitted: the user has changed it since.
-    """
-    return {
-        key: originals[key]
-        for key, value in values.items()
-        if key in originals and value != originals[key] and value in _TEMPORARY_VALUES.get(key, ())
-    }
-
-
-def confirmed_leftovers(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
-    """Return `leftover_overrides`, without those that a user probably chose.
-
-    Every override but that of `bind` also sets the first of the `MARKERS` that its server has.
-    """
-    leftovers = leftover_overrides(values, originals)
-    marker = next((key for key in MARKERS if key in values), None)
-    if marker is None or values[marker] in _TEMPORARY_VALUES[marker]:
-        return leftovers
-    return {key: value for key, value in leftovers.items() if key == "bind"}
 
 
 def initial_timing(

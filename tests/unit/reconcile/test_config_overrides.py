@@ -32,11 +32,11 @@ from valkey_bootstrap.reconcile.connections.base import Reply, Unreachable
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, find_interrupted_command
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
-from valkey_bootstrap.reconcile.node_settings import DEFAULTS
 from valkey_bootstrap.reconcile.ping_tuner import PingTuner
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.ping_interval import FAST_GOSSIP, SLOW_GOSSIP
+from valkey_bootstrap.reconcile.rules.temporary_settings import DEFAULTS
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 from valkey_bootstrap.testing import FakeServers
 

@@ -57,8 +57,8 @@ def _make_diagnoser(ctx: OperationContext[D]) -> TimeoutDiagnoser:
     return TimeoutDiagnoser(ctx.plan, ctx.clients, cluster.credentials, [LocalOrigin()], managed=False)
 
 
-def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
-    """Make these servers ping more often during a block. Clients may be using them."""
+def apply_live_change_settings(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
+    """Make these servers ping more often and start syncs at once, during a block. Clients may be using them."""
     return apply_override(managed_override(ctx.plan, live_change_settings), clients, ctx.reporter)
 
 
@@ -75,7 +75,7 @@ async def converge_cluster(
     loop = ReconcileLoop(ctx.clients, ctx.reporter, report_progress, plan.announced, tolerated_issues=tolerated)
     with anyio.move_on_after(ctx.deadline.remaining):
         # Reapply the override after each restart, because a restarted server has its configured settings.
-        async with fast_gossip(ctx, ctx.clients), ctx.fail_fast(loop.stalls, ctx.clients.names):
+        async with apply_live_change_settings(ctx, ctx.clients), ctx.fail_fast(loop.stalls, ctx.clients.names):
             return await loop.run(goal)
     message = f"the nodes did not converge within {ctx.timeout:g} s"
     raise goal_timeout_error(ctx.deployment.command("doctor"), message, loop, goal)
@@ -103,7 +103,7 @@ async def join_cluster(ctx: ManagedContext, names: Collection[str]) -> None:
     fail_fast = nullcontext() if goal.absent else ctx.fail_fast(loop.stalls, names)
     with reporter.phase("join", "Joining", "Joined the cluster"):
         with anyio.move_on_after(deadline.remaining):
-            async with fast_gossip(ctx, clients), fail_fast:
+            async with apply_live_change_settings(ctx, clients), fail_fast:
                 with joined:
                     await loop.run(goal)
             return

@@ -8,7 +8,11 @@ from contextlib import asynccontextmanager
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
-from valkey_bootstrap.operations.drivers.cluster.convergence import converge_cluster, fast_gossip, join_cluster
+from valkey_bootstrap.operations.drivers.cluster.convergence import (
+    apply_live_change_settings,
+    converge_cluster,
+    join_cluster,
+)
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.drivers.cluster.stale_replicas import kill_stale_replicas
 from valkey_bootstrap.operations.drivers.cluster.start import start_cluster
@@ -67,8 +71,8 @@ class ClusterDriver(ModeDriver):
         return [name for name, claim in claims.items() if claim.epoch]
 
     @asynccontextmanager
-    async def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AsyncIterator[None]:
-        async with fast_gossip(ctx, clients.only(responding_servers(await clients.poll()))):
+    async def shorten_gossip_and_sync_delays(self, ctx: ManagedContext, clients: Clients) -> AsyncIterator[None]:
+        async with apply_live_change_settings(ctx, clients.only(responding_servers(await clients.poll()))):
             yield
 
     async def update_credentials(self, ctx: ManagedContext) -> None:

@@ -1,15 +1,11 @@
 """Starts servers with settings that they must have before `CONFIG SET` can reach them, and restores these afterwards.
 
-- `bind` keeps the cluster bus, which has no password, on loopback while `--bind` opens the data ports. A server has one
-  setting for both ports, but `CONFIG SET bind` moves only the data port (`applyBind`, config.c).
-- `rejoin_settings` save a returning replica a second; see `delays_disk_load`. It requests its full sync at once.
-
+`startup_settings` in `reconcile/rules/temporary_settings.py` chooses them.
 If the command is killed, the next one restores them; see `state/leftover_overrides.py`.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 
@@ -20,16 +16,16 @@ from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.observe.liveness import check_alive
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.state.leftover_overrides import undo_overrides
-from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.server_config import keeps_bus_on_loopback
 from valkey_bootstrap.reconcile.config_overrides import (
     can_speed_up_load,
+    live_change_settings,
     managed_override,
     not_restored_error,
-    rejoin_settings,
 )
-from valkey_bootstrap.reconcile.node_settings import DEFAULTS, SettingsByNode
+from valkey_bootstrap.reconcile.node_settings import SettingsByNode
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
+from valkey_bootstrap.reconcile.rules.temporary_settings import DEFAULTS, startup_settings
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.text import listing
 
@@ -37,28 +33,40 @@ _MAX_KEYS = 10_000
 """A larger shard syncs as configured: a second matters less there, and `swapdb` holds the data twice."""
 
 _SYNC_SECONDS = 0.5
-"""How long a server keeps its `rejoin_settings`. They only matter until the sync has started."""
+"""How long a server keeps its settings for a full sync. They only matter until the sync has started."""
 
 
 async def choose_overrides(
     ctx: ManagedContext, names: Collection[str], returning: Mapping[str, SlotClaim]
 ) -> SettingsByNode:
     """Return the overrides of the servers that need some. `returning` has the claims of those that have data."""
-    overrides: dict[str, dict[str, str]] = defaultdict(dict)
-    if keeps_bus_on_loopback(ctx.plan.spec):
-        claims = await read_claims(ctx.deployment.runtime, ctx.plan.name, names)
-        for name in names:
-            if remote := _remote_peers(claims.get(name)):
-                ctx.reporter.warn(f"the bus port of {name} stays open without a password, for {listing(remote, 3)}")
-            else:
-                overrides[name]["bind"] = LOOPBACK
-    if returning and can_speed_up_load(ctx.plan):
-        nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
-        small = {name: view for name, view in nodes.items() if view.key_count <= _MAX_KEYS and name not in names}
-        for name in returning.keys() & names:
-            if returning[name].slots and is_owned_elsewhere(returning[name], small):
-                overrides[name] |= managed_override(ctx.plan, rejoin_settings).temporary
-    return dict(overrides)
+    closing = await _find_closable_buses(ctx, names)
+    syncing = await _find_replaced_primaries(ctx, names, returning)
+    timing = managed_override(ctx.plan, live_change_settings).timing
+    chosen = {
+        name: startup_settings(timing, closes_bus=name in closing, needs_full_sync=name in syncing) for name in names
+    }
+    return {name: settings for name, settings in chosen.items() if settings}
+
+
+async def _find_closable_buses(ctx: ManagedContext, names: Collection[str]) -> list[str]:
+    if not keeps_bus_on_loopback(ctx.plan.spec):
+        return []
+    claims = await read_claims(ctx.deployment.runtime, ctx.plan.name, names)
+    remote = {name: peers for name in names if (peers := _remote_peers(claims.get(name)))}
+    for name, peers in remote.items():
+        ctx.reporter.warn(f"the bus port of {name} stays open without a password, for {listing(peers, 3)}")
+    return [name for name in names if name not in remote]
+
+
+async def _find_replaced_primaries(
+    ctx: ManagedContext, names: Collection[str], returning: Mapping[str, SlotClaim]
+) -> list[str]:
+    if not (returning and can_speed_up_load(ctx.plan)):
+        return []
+    nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
+    small = {name: view for name, view in nodes.items() if view.key_count <= _MAX_KEYS and name not in names}
+    return [name for name, claim in returning.items() if claim.slots and is_owned_elsewhere(claim, small)]
 
 
 def _remote_peers(claim: SlotClaim | None) -> list[str]:
@@ -76,7 +84,7 @@ async def restoring_planned_settings(ctx: ManagedContext, overrides: SettingsByN
     }
 
     async def restore() -> Mapping[str, str]:
-        rejoining = [name for name in planned if planned[name].keys() - {"bind"}]
+        rejoining = [name for name in planned if "repl-diskless-load" in planned[name]]
         await poll_until(ctx.clients.only(rejoining), _describe_unsynced, _SYNC_SECONDS)
         return await undo_overrides(ctx.deployment, ctx.clients, planned, ctx.reporter)
 

@@ -63,7 +63,9 @@ class ReplicationDriver(ModeDriver):
     async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
         return [(await load_primaries(ctx.deployment)).current.primary]
 
-    def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
+    def shorten_gossip_and_sync_delays(
+        self, ctx: ManagedContext, clients: Clients
+    ) -> AbstractAsyncContextManager[object]:
         """Do nothing: these servers have no gossip, and `assign_roles` starts replication immediately."""
         del ctx, clients
         return nullcontext()

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
 from valkey_bootstrap.planning.server_config import CONFIG_FILE
-from valkey_bootstrap.reconcile.config_overrides import apply_override, fast_sync_override
+from valkey_bootstrap.reconcile.config_overrides import apply_override, immediate_sync_override
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, Command
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView, server_views
@@ -34,7 +34,7 @@ REPLICAOF_NOWHERE: Command = ("REPLICAOF", _NO_SERVER.host, str(_NO_SERVER.port)
 async def assign_roles(ctx: ManagedContext, record: PrimaryRecord, views: Views) -> None:
     """Make the recorded server the primary, and all other servers in `views` its replicas."""
     servers = server_views(views)
-    override = fast_sync_override(ctx.plan)
+    override = immediate_sync_override(ctx.plan)
     if override is None or record.primary not in servers or not describe_unlinked_replicas(record.primary, servers):
         await _send_roles(ctx, record, servers, delayed=False)
         return
