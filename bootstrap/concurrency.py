@@ -170,6 +170,14 @@ async def run_per_node(
     return ({n: results[n] for n in order if n in results}, {n: errors[n] for n in order if n in errors})
 
 
+async def run_on_all_nodes(names: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+    """Return the results of `run_per_node`, or raise its first error once all calls have ended."""
+    results, errors = await run_per_node(names, call)
+    if errors:
+        raise next(iter(errors.values()))
+    return results
+
+
 async def run_concurrently(tasks: Iterable[Callable[[], Coroutine[Any, Any, object]]]) -> None:
     """Run calls concurrently until all are done. The first exception cancels the others and is re-raised."""
     try:

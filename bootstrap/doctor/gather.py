@@ -13,12 +13,13 @@ from valkey_bootstrap.doctor.query_nodes import find_auth_failures, find_denied_
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
 from valkey_bootstrap.doctor.rules.cluster.replica_sync import find_key_count_diffs
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.probe import check_health, find_key_holders
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport
-from valkey_bootstrap.reconcile.rules.views import responding_servers
+from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
+from valkey_bootstrap.reconcile.rules.views import Views, failed_polls, responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin
+from valkey_bootstrap.runtimes.server_state import DOWN
 from valkey_bootstrap.text import listing, plural
 
 SETTLE_SECONDS = 1.5
@@ -44,7 +45,7 @@ async def gather_evidence(
     running = {name for name, server in evidence.servers.items() if server.state in ("running", "paused")}
     usable_origins = [origin for origin in origins if not origin.node or origin.node in running]
     with reporter.phase("dial", "Testing connections", "Tested connections") as phase:
-        down = evidence.known_down
+        down = _unable_to_respond(evidence.views)
         planned = _plan_probes(evidence, usable_origins)
         pairs = [(origin, target) for origin, target in planned if target.node not in down]
         probes = await run_probes(pairs, evidence.credentials.tls_context())
@@ -102,9 +103,14 @@ async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT
     return evidence
 
 
+def _unable_to_respond(views: Views) -> set[str]:
+    """Return the nodes whose polls failed because they are down. A quick diagnosis has no `Evidence.not_running`."""
+    return {name for name, view in failed_polls(views).items() if view.state in DOWN}
+
+
 def _follows_from_outage(issue: HealthIssue, evidence: Evidence) -> bool:
     """Return whether the nodes that are known to be down explain an issue, so that a later poll need not confirm it."""
-    down = evidence.known_down
+    down = _unable_to_respond(evidence.views)
     if not down:
         return False
     match issue.kind:
@@ -116,13 +122,9 @@ def _follows_from_outage(issue: HealthIssue, evidence: Evidence) -> bool:
             return issue.node not in evidence.unlinked_replicas
         case "state" | "coverage" | "refusal":
             # After a completed failover, the other nodes accept writes as soon as gossip has spread.
-            return not _has_owner_for_each_slot(evidence)
+            return bool(unclaimed_slots(responding_servers(evidence.views)))
         case _:
             return False
-
-
-def _has_owner_for_each_slot(evidence: Evidence) -> bool:
-    return not gaps(pair for view in responding_servers(evidence.views).values() for pair in view.slots)
 
 
 def _settle_timeout(report: HealthReport) -> float:

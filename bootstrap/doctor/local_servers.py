@@ -11,7 +11,7 @@ from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.doctor.evidence import EvidenceT, NodeDetails
-from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, failed_polls
 from valkey_bootstrap.runtimes.base import LOG_LINES
 from valkey_bootstrap.runtimes.server_state import Server
 
@@ -28,9 +28,7 @@ def _with_local_evidence(evidence: EvidenceT) -> EvidenceT:
     ports = {name: addresses.control.port for name, addresses in evidence.nodes.items() if addresses.control.loopback}
     local = {name: port for name, port in ports.items() if name not in evidence.servers}
     logs = {name: _read_server_log(details) for name, details in evidence.details.items() if name in local}
-    timed_out = {
-        name for name, view in evidence.views.items() if isinstance(view, PollFailure) and view.code in TIMEOUT_CODES
-    }
+    timed_out = {name for name, view in failed_polls(evidence.views).items() if view.code in TIMEOUT_CODES}
     frozen = _find_frozen_servers({name: port for name, port in local.items() if name in timed_out})
     return replace(evidence, logs=logs, servers={**evidence.servers, **frozen})
 

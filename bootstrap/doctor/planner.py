@@ -30,7 +30,7 @@ from valkey_bootstrap.doctor.repair_actions import (
 )
 from valkey_bootstrap.doctor.steps import RepairStep, RequestedAction, StepList, group_requests
 from valkey_bootstrap.planning.settings import format_set_command
-from valkey_bootstrap.reconcile.rules.views import PollFailure
+from valkey_bootstrap.reconcile.rules.views import loading_servers
 
 STEP_SEPARATOR = "; then "
 
@@ -185,7 +185,7 @@ class Planner(Generic[EvidenceT]):
 
     def _may_set(self, requests: Sequence[RequestedAction[Configure]]) -> bool:
         """Return whether `set` can run now. All servers must respond, and no step can cut their loading short."""
-        if any(isinstance(view, PollFailure) and view.loading for view in self._evidence.views.values()):
+        if loading_servers(self._evidence.views):
             return False
         if self._completions and not self._evidence.cluster_mode:
             return False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from hashlib import sha256
 from typing import Any
 
 from valkey_bootstrap.concurrency import run_per_node
@@ -14,7 +13,8 @@ from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_PROBE, may_have_script_bug, shows_script_bug
 from valkey_bootstrap.reconcile.rules.temporary_settings import DEFAULTS
-from valkey_bootstrap.reconcile.rules.views import Views, parse_info
+from valkey_bootstrap.reconcile.rules.users import hash_password
+from valkey_bootstrap.reconcile.rules.views import Views, as_map, parse_info
 
 SETTINGS = (
     "aclfile", "bind", "masteruser", "port", "tls-cluster", "tls-port", "tls-replication",
@@ -83,7 +83,7 @@ def check_replica_credentials(user: str, password: str, acl_user: Reply) -> Auth
     `acl_user` is the primary's reply to ``ACL GETUSER``, which has the SHA-256 hashes of the passwords. `user` is ""
     for the default user.
     """
-    rules = _pairs_to_dict(acl_user or ())
+    rules: Mapping[str, Any] = as_map(acl_user)
     flags = rules.get("flags", ())
     if user and "on" not in flags:
         return "no-user"
@@ -92,8 +92,7 @@ def check_replica_credentials(user: str, password: str, acl_user: Reply) -> Auth
         if password and not user:
             return "needless"
         return None
-    digest = sha256(password.encode(errors="surrogateescape")).hexdigest()
-    if digest not in rules.get("passwords", ()):
+    if hash_password(password) not in rules.get("passwords", ()):
         return "refused"
     return None
 
@@ -115,15 +114,8 @@ def parse_node_details(replies: Sequence[Reply]) -> NodeDetails:
     )
 
 
-def _pairs_to_dict(items: Sequence[Any]) -> dict[Any, Any]:
-    """Convert a flat list of alternating names and values to a dict."""
-    return dict(zip(items[::2], items[1::2], strict=False))
-
-
-def _parse_string_map(reply: Any) -> dict[str, str]:
-    if not isinstance(reply, list):
-        return {}
-    return _pairs_to_dict([str(item) for item in reply])
+def _parse_string_map(reply: Reply) -> dict[str, str]:
+    return {key: str(value) for key, value in as_map(reply).items()}
 
 
 def _parse_links(reply: Any) -> Mapping[str, frozenset[str]]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.planning.slots import expand, gaps
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.probe import count_keys_in_slots
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 
@@ -33,22 +33,15 @@ async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
 async def _count_stray_keys(name: str, view: NodeView, clients: Clients) -> dict[int, int]:
     """Return slot -> key count. Foreign slots are counted only if the node's own do not account for all its keys."""
     [before] = await clients.run(name, ("DBSIZE",))
-    own = await _count_keys_in_slots(name, expand(view.slots), clients)
+    own = await count_keys_in_slots(name, expand(view.slots), clients)
     [after] = await clients.run(name, ("DBSIZE",))
     if not (isinstance(before, int) and isinstance(after, int)):
         return {}
     unaccounted = min(before, after) - sum(own.values())
     if unaccounted <= 0:
         return {}
-    foreign = await _count_keys_in_slots(name, expand(gaps(view.slots)), clients)
+    foreign = await count_keys_in_slots(name, expand(gaps(view.slots)), clients)
     # Keys of a range that this node is importing already show up in their slots, but `DBSIZE` excludes them.
     if sum(foreign.values()) > unaccounted + abs(after - before):
         return {}
     return foreign
-
-
-async def _count_keys_in_slots(name: str, slots: Iterable[int], clients: Clients) -> dict[int, int]:
-    """Return the key count of each non-empty slot among `slots`."""
-    ordered = sorted(slots)
-    replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in ordered))
-    return {slot: reply for slot, reply in zip(ordered, replies, strict=True) if isinstance(reply, int) and reply}

@@ -12,7 +12,7 @@ from valkey_bootstrap.doctor.query_nodes import read_node_details
 from valkey_bootstrap.doctor.rules.full_sync import is_conclusive
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.views import loading_servers, responding_servers
 from valkey_bootstrap.text import plural
 
 SAMPLE_INTERVAL = 1.2
@@ -46,7 +46,7 @@ def _find_syncing_replicas(evidence: Evidence) -> dict[str, str]:
     names = {view.id: name for name, view in nodes.items()}
     primary_ids = {name: view.primary for name, view in nodes.items() if view.link == "down"}
     # A replica that is loading a snapshot does not report its primary.
-    loading = {name for name, view in evidence.views.items() if isinstance(view, PollFailure) and view.loading}
+    loading = loading_servers(evidence.views)
     if loading:
         peers = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]
         primary_ids |= {

@@ -5,12 +5,8 @@ from __future__ import annotations
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
-from valkey_bootstrap.reconcile.rules.keyspace_stats import (
-    STATS_COMMANDS,
-    NodeStats,
-    parse_node_stats,
-    parse_selected_databases,
-)
+from valkey_bootstrap.reconcile.rules.client_list import parse_client_list
+from valkey_bootstrap.reconcile.rules.keyspace_stats import STATS_COMMANDS, NodeStats, parse_node_stats
 
 
 async def fetch_keyspace_stats(clients: Clients) -> dict[str, NodeStats]:
@@ -34,7 +30,7 @@ async def selected_databases(clients: Clients) -> dict[str, set[int]]:
 
     async def query_node(name: str) -> set[int]:
         (reply,) = await clients.read(name, ("CLIENT", "LIST", "TYPE", "normal"))
-        return set() if isinstance(reply, ServerError) else parse_selected_databases(str(reply))
+        return {int(client["db"]) for client in parse_client_list(reply) if "db" in client}
 
     selected, _ = await run_per_node(clients.names, query_node)
     return selected

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.planning.slots import expand, gaps
+from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
 from valkey_bootstrap.reconcile.connections.base import ServerError
+from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, responding_servers
 from valkey_bootstrap.reconcile.rules.writes import PROBE_TIMED_OUT, filter_refusals, is_read_only_user, write_probes
 
@@ -73,12 +74,15 @@ async def probe_writes(clients: Clients, views: Views, monitor_user: str = "") -
 async def find_key_holders(clients: Clients, views: Views) -> dict[int, str]:
     """Return the primaries that have keys in slots that no node claims: slot -> node name."""
     nodes = responding_servers(views)
-    unclaimed = sorted(expand(gaps(pair for view in nodes.values() for pair in view.slots)))
+    unclaimed = expand(unclaimed_slots(nodes))
     primaries = [name for name, view in nodes.items() if unclaimed and view.keys and view.role == "primary"]
 
-    async def slots_with_keys(name: str) -> list[int]:
-        replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in unclaimed))
-        return [slot for slot, reply in zip(unclaimed, replies, strict=True) if isinstance(reply, int) and reply]
-
-    results, _ = await run_per_node(primaries, slots_with_keys)
+    results, _ = await run_per_node(primaries, lambda name: count_keys_in_slots(name, unclaimed, clients))
     return {slot: name for name, slots in results.items() for slot in slots}
+
+
+async def count_keys_in_slots(name: str, slots: Iterable[int], clients: Clients) -> dict[int, int]:
+    """Return the key count of each non-empty slot among `slots`."""
+    ordered = sorted(slots)
+    replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in ordered))
+    return {slot: reply for slot, reply in zip(ordered, replies, strict=True) if isinstance(reply, int) and reply}

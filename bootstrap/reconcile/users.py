@@ -27,7 +27,7 @@ async def read_node_users(node: str, clients: Clients) -> dict[str, AclRules]:
 async def read_users(clients: Clients) -> dict[str, dict[str, AclRules]]:
     """Return node name -> its users, in node order. Nodes whose users cannot be listed are omitted."""
     by_node, _ = await run_per_node(clients.names, partial(read_node_users, clients=clients))
-    return {name: by_node[name] for name in clients.names if name in by_node}
+    return by_node
 
 
 def _parse_users(node: str, reply: Reply) -> dict[str, AclRules]:

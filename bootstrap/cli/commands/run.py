@@ -10,7 +10,7 @@ import shutil
 import signal
 import textwrap
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -198,12 +198,15 @@ async def _watching_traffic(
     from valkey_bootstrap.operations.cluster_compat.nested_runs import report_unchecked
     from valkey_bootstrap.operations.observe.wrong_server import detect_wrong_server
 
-    if compat is None:
-        report_unchecked(deployment.discovery.mode, _NOT_CHECKED)
-    following = compat.following_own(deployment, _databases(spec)) if compat else nullcontext({})
-    # The report of a check says by itself that nothing has arrived.
-    detecting = nullcontext() if compat and compat.is_requested else detect_wrong_server(deployment)
-    async with following as variables, detecting:
+    async with AsyncExitStack() as stack:
+        variables: dict[str, str] = {}
+        if compat is None:
+            report_unchecked(deployment.discovery.mode, _NOT_CHECKED)
+        else:
+            variables = await stack.enter_async_context(compat.following_own(deployment, _databases(spec)))
+        # The report of a requested check says by itself that nothing has arrived.
+        if compat is None or not compat.is_requested:
+            await stack.enter_async_context(detect_wrong_server(deployment))
         yield variables
 
 

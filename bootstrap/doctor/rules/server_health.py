@@ -14,6 +14,7 @@ from valkey_bootstrap.doctor.rules.error_replies import DISK_ADVICE, SNAPSHOT_AD
 from valkey_bootstrap.doctor.rules.full_sync import DEFAULT_REPL_TIMEOUT, LINES_PER_ATTEMPT
 from valkey_bootstrap.doctor.rules.users import nodes_with_same_acl, persist_users_actions
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
+from valkey_bootstrap.reconcile.rules.topology import primaries_by_replica
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.text import listing
 
@@ -27,10 +28,7 @@ AUTH_NOT_CONFIGURED = "without any password configured"
 def check_repl_timeouts(evidence: Evidence) -> Iterator[Finding]:
     """Find replicas that time out before their primary's next ping whenever there are no writes."""
     key = "repl-timeout"
-    nodes = responding_servers(evidence.views)
-    names = {view.id: name for name, view in nodes.items()}
-    for name, view in nodes.items():
-        primary = names.get(view.primary or "", "")
+    for name, primary in primaries_by_replica(responding_servers(evidence.views)).items():
         timeout = int(evidence.setting(name, key) or 0)
         period = int(evidence.setting(primary, "repl-ping-replica-period") or 0)
         if 0 < timeout < period:
@@ -143,16 +141,16 @@ def check_persistence(evidence: Evidence) -> Iterator[Finding]:
 def check_versions(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes with different versions, and replicas that are older than their primary."""
     nodes = responding_servers(evidence.views)
-    names = {view.id: name for name, view in nodes.items()}
+    primaries = primaries_by_replica(nodes)
     by_version: dict[str, list[str]] = {}
     for name, view in nodes.items():
         major, minor = view.version[:2]
         by_version.setdefault(f"{view.flavor} {major}.{minor}", []).append(name)
-        primary = nodes.get(names.get(view.primary or "", ""))
+        primary = nodes.get(primaries.get(name, ""))
         if primary is not None and (major, minor) < primary.version[:2]:
             message = "runs an older version than its primary, and may be unable to read the data it receives"
             repair = "upgrade replicas before their primaries"
-            line = f"{view.server}, while {names[primary.id]} runs {primary.server}"
+            line = f"{view.server}, while {primaries[name]} runs {primary.server}"
             level: Level = "warning" if view.link == "up" else "error"
             yield Finding(name, "replica-older", message, repair, "version", (line,), level)
     if len(by_version) > 1:

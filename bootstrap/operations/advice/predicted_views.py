@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 
+from valkey_bootstrap.reconcile.rules.topology import without_peers
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     Peer,
-    View,
     Views,
     cluster_views,
     responding_servers,
@@ -40,14 +40,11 @@ def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
             return replace(view, peers=peers, link="up")
         return replace(view, peers=peers)
 
-    return _map_views(views, update_view)
+    return {**views, **{name: update_view(view) for name, view in nodes.items()}}
 
 
 def after_forget(views: Views, ids: Collection[str]) -> Views:
-    def update_view(view: NodeView) -> NodeView:
-        return replace(view, peers={node_id: peer for node_id, peer in view.peers.items() if node_id not in ids})
-
-    return _map_views(views, update_view)
+    return {name: without_peers(view, ids) for name, view in views.items()}
 
 
 def after_reset(views: Views, name: str) -> Views:
@@ -62,9 +59,3 @@ def after_meet(views: Views, member: str, name: str) -> Views:
     nodes = cluster_views(views)
     peer = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
     return {**views, member: replace(nodes[member], peers={**nodes[member].peers, peer.id: peer})}
-
-
-def _map_views(views: Views, update_view: Callable[[NodeView], NodeView]) -> Views:
-    updated: dict[str, View] = dict(views)
-    updated |= {name: update_view(view) for name, view in responding_servers(views).items()}
-    return updated

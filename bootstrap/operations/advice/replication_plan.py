@@ -18,7 +18,7 @@ from valkey_bootstrap.doctor.rules.replication.monitor_commands import (
 from valkey_bootstrap.doctor.rules.replication.sentinels import has_unknown_sentinels
 from valkey_bootstrap.doctor.steps import RequestedAction
 from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE
-from valkey_bootstrap.reconcile.rules.views import PollFailure, View
+from valkey_bootstrap.reconcile.rules.views import PollFailure, View, failed_polls
 from valkey_bootstrap.text import listing
 
 
@@ -133,7 +133,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         evidence = self._evidence
         successor = requests[0].action.node
         addr = evidence.advertised_address(successor)
-        absent = [name for name, view in evidence.views.items() if isinstance(view, PollFailure)]
+        absent = list(failed_polls(evidence.views))
         servers = listing([name for name in absent if name not in evidence.sentinels])
         sentinels = listing([name for name in absent if name in evidence.sentinels])
         if servers:

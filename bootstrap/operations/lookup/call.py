@@ -13,8 +13,9 @@ from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
 from valkey_bootstrap.planning.slots import expand, key_slot
+from valkey_bootstrap.reconcile.command_keys import find_keys
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
-from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable, escape_reply
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError, Unreachable, escape_reply
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, unchecked_keys
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -114,15 +115,17 @@ async def _owner_of_first_key(
 ) -> Sequence[str]:
     """Return the primary that serves a command's first key. The result is empty if there is no key or no owner."""
 
-    async def query(*words: str | bytes) -> Sequence[Reply]:
-        replies, _ = await run_per_node(responding_servers(views), lambda name: clients.run_raw(name, words))
-        return next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
+    async def send_to_any(commands: Sequence[RawCommand]) -> Sequence[Reply]:
+        async def ask(command: RawCommand) -> Reply:
+            replies, _ = await run_per_node(responding_servers(views), lambda name: clients.run_raw(name, command))
+            return next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
 
-    entries = await query("COMMAND", "INFO", args[0])
+        return [await ask(command) for command in commands]
+
+    (entries,) = await send_to_any([("COMMAND", "INFO", args[0])])
     if not any(entries):
         return []
-    info = CommandInfo.from_reply(entries[0])
-    keys = await query("COMMAND", "GETKEYS", *args) if info.needs_getkeys else info.keys_of(args)
+    (keys,) = await find_keys([args], {args[0].upper(): CommandInfo.from_reply(entries[0])}, send_to_any)
     if not keys:
         return []
     slot = key_slot(keys[0])

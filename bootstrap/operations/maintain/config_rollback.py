@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.concurrency import run_on_all_nodes
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
@@ -54,9 +54,7 @@ class OldSettings:
             if old and await read_settings(name, running, old) != old:
                 await running.run_checked({name: [config_set(old)]})
 
-        _, errors = await run_per_node(running.names, set_old_values)
-        if errors:
-            raise next(iter(errors.values()))
+        await run_on_all_nodes(running.names, set_old_values)
 
     async def _restart_with_old_settings(self, running: Clients) -> None:
         """Start the servers that did not come up with the new settings, and restart those that did."""

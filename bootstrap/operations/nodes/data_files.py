@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
-from typing import TypeVar
 
-from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.concurrency import run_on_all_nodes
 from valkey_bootstrap.data.rdb_format import parse_rdb_version
 from valkey_bootstrap.data.rdb_header import HEADER_READ_BYTES, parse_rdb_header
 from valkey_bootstrap.planning.quoting import split_args
@@ -17,8 +16,6 @@ from valkey_bootstrap.planning.server_config import aof_enabled, aof_manifest_pa
 from valkey_bootstrap.reconcile.rules.data_files import TAIL_BYTES, AofFacts, AofManifest, DataFiles, describe_aof
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record
-
-T = TypeVar("T")
 
 _HEADER = slice(HEADER_READ_BYTES)
 _TAIL = slice(-TAIL_BYTES, None)
@@ -28,8 +25,8 @@ async def inspect_data(runtime: Runtime, record: Record, names: Iterable[str]) -
     """Describe the data files of these nodes."""
     settings = spec_from_record(record).settings
     if aof_enabled(settings):
-        return await _for_each_node(names, partial(_inspect_aof, runtime, record.name, aof_manifest_path(settings)))
-    return await _for_each_node(names, partial(_inspect_rdb, runtime, record.name, rdb_filename(settings)))
+        return await run_on_all_nodes(names, partial(_inspect_aof, runtime, record.name, aof_manifest_path(settings)))
+    return await run_on_all_nodes(names, partial(_inspect_rdb, runtime, record.name, rdb_filename(settings)))
 
 
 async def find_nodes_without_aof(runtime: Runtime, record: Record, names: Iterable[str]) -> frozenset[str]:
@@ -86,11 +83,4 @@ def _parse_manifest(path: str, content: bytes) -> AofManifest:
 
 async def read_files(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
     """Read the same file from several nodes, keyed by node. A missing file is returned as empty."""
-    return await _for_each_node(names, lambda node: runtime.read(cluster, node, file))
-
-
-async def _for_each_node(names: Iterable[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    results, errors = await run_per_node(names, read)
-    if errors:
-        raise next(iter(errors.values()))
-    return results
+    return await run_on_all_nodes(names, lambda node: runtime.read(cluster, node, file))

@@ -13,7 +13,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients, nodes_fail
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
-from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, loading_servers, responding_nodes
 from valkey_bootstrap.text import listing
 
 ProgressCallback = Callable[[str], None]
@@ -71,7 +71,7 @@ def _poll_delay(views: Views) -> float:
 
 def still_loading(views: Views) -> str:
     """A `find_missing` callback that waits until all servers have loaded their data files."""
-    loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
+    loading = loading_servers(views)
     return f"data is still loading on {listing(loading, 3)}" if loading else ""
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.probe import probe_writes
+from valkey_bootstrap.reconcile.rules.client_activity import count_calls
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident
 from valkey_bootstrap.reconcile.rules.migrations import Migration, parse_migrations
@@ -38,8 +38,6 @@ RATE_SECONDS = 1.0
 
 _PAUSE_ROUND_TRIPS = 10
 """The pause between two polls lasts at least this many round trips."""
-
-_COMMAND_STATISTIC = re.compile(r"cmdstat_(?P<command>[^|:]+).*?:calls=(?P<calls>\d+)")
 
 _HOUSEKEEPING_COMMANDS = frozenset({"auth", "client", "cluster", "config", "function", "info", "ping", "replconf"})
 """Commands that are not counted, since nodes and this tool send them to an idle cluster, too."""
@@ -202,9 +200,9 @@ def _count_moving_slots(
 
 
 def _count_commands(info: Mapping[str, str]) -> int:
-    """Return how many commands a server has run. It lists them as ``cmdstat_client|list:calls=3,usec=...``."""
-    matches = (_COMMAND_STATISTIC.match(f"{key}:{value}") for key, value in info.items())
-    return sum(int(match["calls"]) for match in matches if match and match["command"] not in _HOUSEKEEPING_COMMANDS)
+    return sum(
+        calls for name, calls in count_calls(info).items() if name.partition("|")[0] not in _HOUSEKEEPING_COMMANDS
+    )
 
 
 def _node_load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> NodeLoad:

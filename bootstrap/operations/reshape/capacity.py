@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Sequence
 from functools import partial
 
@@ -39,7 +38,7 @@ async def check_connection_capacity(cluster: Deployment, decision: Decision, cli
     most_replicas = max(len(shard.replicas) for shard in layout.shards)
     cases = [ConfigChange(settings, len(layout.nodes), most_replicas) for settings in current.values() if settings]
     for _, risk in find_risks(cases, ["maxclients"]):
-        hint = f"first raise it: `{_config_command(cluster, 'maxclients', risk.suggested['maxclients'])}`"
+        hint = f"first raise it: {config_command(cluster, 'maxclients', risk.suggested['maxclients'])}"
         raise Conflict(f"with {len(layout.nodes)} nodes, {risk.message}", code="no-room", hint=hint)
 
 
@@ -98,7 +97,7 @@ async def _count_keys(names: Collection[str], stats: KeyspaceStats, clients: Cli
 def _overflow_error(excesses: Sequence[Overflow], settings: dict[str, str], cluster: Deployment) -> Conflict:
     first = excesses[0]
     suggested_mb = int(max(overflow.needed for overflow in excesses) * _HEADROOM) // MEGABYTE + 1
-    raise_limit = f"first raise the limit: `{raise_limit_command(cluster, f'{suggested_mb}mb')}`"
+    raise_limit = f"first raise the limit: {config_command(cluster, 'maxmemory', f'{suggested_mb}mb')}"
     if first.limit != int(settings.get("maxmemory", 0)):
         effect = "its container would be killed"
         hint = "keep more primaries, or delete keys"
@@ -121,13 +120,8 @@ def _describe_overflow(overflow: Overflow) -> str:
     return f"{needs}, but is limited to {megabytes(overflow.limit)}"
 
 
-def raise_limit_command(cluster: Deployment, limit: str) -> str:
-    return _config_command(cluster, "maxmemory", limit)
-
-
-def _config_command(cluster: Deployment, key: str, value: str) -> str:
-    """Return the command that changes a setting on all nodes."""
+def config_command(cluster: Deployment, key: str, value: str) -> str:
+    """Return the command that changes a setting on all nodes, in backticks."""
     if isinstance(cluster, ManagedDeployment):
-        return format_set_command(cluster.name, {key: value})
-    auth_flags = cluster.access.credentials.flags
-    return shlex.join(["valkey-bootstrap", "call", "-c", cluster.name, *auth_flags, "CONFIG", "SET", key, value])
+        return f"`{format_set_command(cluster.name, {key: value})}`"
+    return cluster.call("CONFIG", "SET", key, value)

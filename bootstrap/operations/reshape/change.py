@@ -23,7 +23,7 @@ from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.capacity import (
     check_connection_capacity,
     check_memory_capacity,
-    raise_limit_command,
+    config_command,
 )
 from valkey_bootstrap.operations.reshape.decision import (
     ChangeInputs,
@@ -54,7 +54,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.migration.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.topology import lost_nodes, node_domains
+from valkey_bootstrap.reconcile.rules.topology import highest_epoch, lost_nodes, node_domains
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 STABILIZE_SECONDS = 10.0
@@ -299,7 +299,7 @@ async def _bump_new_owner_epochs(goal: Goal, clients: Clients, views: Views, rep
     from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim
 
     # While isolated, the old owner may have bumped its own epoch to the highest one plus 1.
-    highest = max(peer.epoch for view in responding_servers(views).values() for peer in view.peers.values())
+    highest = highest_epoch(responding_servers(views))
     claims = [SlotClaim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
     await bump_config_epochs(claims, clients.only(responding_servers(views)), reporter, goal.layout)
 
@@ -325,8 +325,8 @@ def _add_resume_hint(cluster: Deployment, retry_hint: str) -> Iterator[None]:
         yield
     except NodeFailed as error:
         if any("OOM" in reason for reason in error.nodes.values()):
-            raise_limit = raise_limit_command(cluster, "SIZE")
-            error.cli_hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {retry_hint}"
+            raise_limit = config_command(cluster, "maxmemory", "SIZE")
+            error.cli_hint = f"give the nodes more memory: {raise_limit}, or delete keys; then {retry_hint}"
         elif error.code == "settings-not-restored":
             error.cli_hint = f"{retry_hint} to restore them"
         elif not isinstance(error, MoveFailed) and error.code not in _CODES_WITH_NEXT_STEP:

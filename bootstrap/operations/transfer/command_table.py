@@ -7,13 +7,9 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.data.script import ScriptLine
 from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.reconcile.command_keys import find_keys
 from valkey_bootstrap.reconcile.connections.base import ServerError
-from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, Keys, unchecked_keys
-
-_KEYLESS_COMMANDS = frozenset({
-    b"ACL", b"BGSAVE", b"CLIENT", b"CLUSTER", b"CONFIG", b"DEBUG", b"ECHO", b"FLUSHALL", b"FLUSHDB", b"FUNCTION",
-    b"INFO", b"KEYS", b"MODULE", b"PING", b"PUBLISH", b"SCRIPT", b"SELECT", b"WAIT",
-})  # fmt: skip
+from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, Keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,25 +39,5 @@ class CommandTable:
 
     async def find_keys(self, lines: Sequence[ScriptLine]) -> dict[int, Keys]:
         """Return line number -> the keys of that line."""
-        keys: dict[int, Keys] = {}
-        unresolved = []
-        for line in lines:
-            info = self.known.get(line.args[0].upper()) if self.known else None
-            keys[line.number] = info.keys_of(line.args) if info else _guess_keys(line.args)
-            if info and info.needs_getkeys:
-                unresolved.append(line)
-        replies = await self.primaries.send_to_one([("COMMAND", "GETKEYS", *line.args) for line in unresolved])
-        for line, reply in zip(unresolved, replies, strict=True):
-            if isinstance(reply, list):
-                keys[line.number] = reply
-        return keys
-
-
-def _guess_keys(args: Sequence[bytes]) -> Keys:
-    """Return the usual key of a command without `COMMAND INFO`. If the guess is wrong, the server redirects it."""
-    command = args[0].upper()
-    if command in _KEYLESS_COMMANDS or command.startswith(b"FT."):
-        return []
-    if command.startswith((b"EVAL", b"FCALL")):
-        return [] if args[2:3] == [b"0"] else args[3:4]
-    return unchecked_keys(args) or args[1:2]
+        keys = await find_keys([line.args for line in lines], self.known or {}, self.primaries.send_to_one)
+        return {line.number: found for line, found in zip(lines, keys, strict=True)}

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 import anyio
 
-from valkey_bootstrap.concurrency import run_per_node, run_shielded
+from valkey_bootstrap.concurrency import run_on_all_nodes, run_per_node, run_shielded
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import count, union
@@ -82,9 +82,7 @@ async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], on_progress: J
     interval = POLL_SECONDS
     formatter = JobFormatter()
     while True:
-        jobs_by_node, errors = await run_per_node(ids, lambda node: _list_jobs(clients, node, on_progress))
-        for error in errors.values():
-            raise error
+        jobs_by_node = await run_on_all_nodes(ids, lambda node: _list_jobs(clients, node, on_progress))
         running = [(node, job) for node, jobs in jobs_by_node.items() for job in jobs if not job.ended]
         if not running:
             return waited

@@ -8,13 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.views import parse_info
 
 SAMPLE_COMMANDS: tuple[Command, ...] = (("INFO", "server"), ("INFO", "stats"), ("INFO", "commandstats"))
 """Each requests one section, because servers before 7.0 accept only one."""
-
-_RUN_ID = re.compile(r"^run_id:(\w+)", re.MULTILINE)
-_CONNECTIONS = re.compile(r"^total_connections_received:(\d+)", re.MULTILINE)
-_CALLS = re.compile(r"^cmdstat_(\S+):calls=(\d+)(?:.*,rejected_calls=(\d+),failed_calls=(\d+))?", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,17 +29,23 @@ class Activity:
     failures: Counter[str] = field(default_factory=Counter)
 
 
-def parse_activity(info: str) -> Activity | None:
+def count_calls(info: Mapping[str, str], counter: str = "calls") -> Counter[str]:
+    """Return command -> one counter of its line in `INFO commandstats`. ``calls`` excludes the rejected ones."""
+    matches = {
+        name: re.search(rf"\b{counter}=(\d+)", text) for name, text in info.items() if name.startswith("cmdstat_")
+    }
+    return Counter({name.removeprefix("cmdstat_"): int(match[1]) for name, match in matches.items() if match})
+
+
+def parse_activity(text: str) -> Activity | None:
     """Parse the joined replies to `SAMPLE_COMMANDS`. Return None if they lack the counters."""
-    run_id = _RUN_ID.search(info)
-    connections = _CONNECTIONS.search(info)
-    if run_id is None or connections is None:
+    info = parse_info(text)
+    connections = info.get("total_connections_received", "")
+    if "run_id" not in info or not connections.isdecimal():
         return None
-    activity = Activity(run_id[1], int(connections[1]), Counter())
-    for command, count, rejected, failed in _CALLS.findall(info):
-        activity.calls[command] = int(count) + int(rejected or 0)
-        activity.failures[command] = int(rejected or 0) + int(failed or 0)
-    return activity
+    rejected = count_calls(info, "rejected_calls")
+    failures = rejected + count_calls(info, "failed_calls")
+    return Activity(info["run_id"], int(connections), count_calls(info) + rejected, failures)
 
 
 def activity_between(before: Activity | None, after: Activity | None) -> Activity | None:

@@ -19,6 +19,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
     check_converged,
     check_coverage,
 )
+from valkey_bootstrap.reconcile.rules.topology import primaries_by_replica
 from valkey_bootstrap.reconcile.rules.views import ClusterView, Views, cluster_views
 
 MIGRATION_ISSUES: tuple[HealthIssueKind, ...] = ("belief", "coverage", "open")
@@ -40,12 +41,7 @@ def evaluate_cluster_health(
     show them; otherwise the slots are migrating.
     """
     report = check_converged(views, announced)
-    new_replicas = syncing_cluster_replicas(views)
-    issues = [
-        issue
-        for issue in report.issues
-        if issue.kind != "hidden" and not (issue.kind == "replication" and issue.node in new_replicas)
-    ]
+    issues = report.lasting_issues(syncing_cluster_replicas(views))
     if before:
         nodes = cluster_views(views)
         earlier = cluster_views(before)
@@ -81,17 +77,14 @@ def _disagreements(issue: HealthIssue, nodes: Mapping[str, ClusterView]) -> froz
 def syncing_cluster_replicas(views: Views) -> dict[str, str]:
     """Return the replicas that are connected to their primary but still syncing: replica -> primary."""
     nodes = cluster_views(views)
-    names = {view.id: name for name, view in nodes.items()}
     # A primary lists its replicas by address, which NAT may rewrite, and ports alone are not unique. Subtract the ports
     # of the replicas that are already in sync.
     synced = Counter((view.primary, view.myself.address.port) for view in nodes.values() if view.link == "up")
     syncing = {}
-    for name, view in nodes.items():
-        primary = names.get(view.primary or "")
-        if view.link != "down" or not primary:
-            continue
+    for name, primary in primaries_by_replica(nodes).items():
+        view = nodes[name]
         port = view.myself.address.port
-        if nodes[primary].attached.count(port) > synced[view.primary, port]:
+        if view.link == "down" and nodes[primary].attached.count(port) > synced[view.primary, port]:
             syncing[name] = primary
     return syncing
 

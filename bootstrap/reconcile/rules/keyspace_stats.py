@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange, common, count
+from valkey_bootstrap.reconcile.rules.client_activity import count_calls
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import mode_of, parse_info, parse_nodes
 
@@ -100,11 +100,6 @@ def parse_node_stats(info_text: str, nodes_text: str | None) -> NodeStats | None
     # Valkey and Redis use different names for the count of hashes with expiring fields.
     may_expire = usage.expiring_keys + total("keys_with_volatile_items") + total("subexpiry")
     synced = info.get("master_link_down_since_seconds") != "-1"
-    calls = {
-        name.removeprefix("cmdstat_"): int(_parse_counts(text).get("calls", 0))
-        for name, text in info.items()
-        if name.startswith("cmdstat_")
-    }
     return NodeStats(
         run_id=info.get("run_id", ""),
         slots=slots if synced else (),
@@ -115,13 +110,8 @@ def parse_node_stats(info_text: str, nodes_text: str | None) -> NodeStats | None
         max_backlog=int_field("repl_backlog_size"),
         evicted=int_field("evicted_keys"),
         expired=int_field("expired_keys"),
-        calls=calls,
+        calls=count_calls(info),
     )
-
-
-def parse_selected_databases(client_list: str) -> set[int]:
-    """Return the selected databases in a reply to `CLIENT LIST`."""
-    return {int(number) for number in re.findall(r" db=(\d+)", client_list)}
 
 
 def _parse_counts(text: str) -> dict[str, str]:

@@ -53,6 +53,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     current_layout,
     dropped_slots,
     freshest_replica,
+    highest_epoch,
     known_node_ids,
     lost_nodes,
     trapped_replicas,
@@ -283,14 +284,10 @@ def _assign_unowned_slots(
         slots = common(shard.slots, free)
         if not slots or nodes[shard.primary].role != "primary":
             continue
-        if has_keys and nodes[shard.primary].epoch < _highest_epoch(nodes):
+        if has_keys and nodes[shard.primary].epoch < highest_epoch(nodes):
             yield BumpEpoch(shard.primary)
         else:
             yield AddSlots(shard.primary, slots)
-
-
-def _highest_epoch(nodes: Mapping[str, NodeView]) -> int:
-    return max(peer.epoch for view in nodes.values() for peer in view.peers.values())
 
 
 def _reassign_dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlots | TakeSlot]:

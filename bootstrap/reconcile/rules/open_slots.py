@@ -28,9 +28,9 @@ from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import (
     ClusterView,
-    PollFailure,
     Views,
     cluster_views,
+    failed_polls,
     responding_servers,
 )
 from valkey_bootstrap.text import listing
@@ -238,7 +238,7 @@ class _SlotOwnership:
     def __init__(self, views: Views) -> None:
         self.nodes = cluster_views(views)
         self._names = {view.id: name for name, view in self.nodes.items()}
-        self.unresponsive = tuple(name for name, view in views.items() if isinstance(view, PollFailure))
+        self.unresponsive = tuple(failed_polls(views))
         self.unowned = expand(unowned_slots(self.nodes))
 
     def owner(self, slot: int) -> str | None:

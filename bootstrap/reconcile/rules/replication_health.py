@@ -150,12 +150,7 @@ def syncing_replicas(views: Views) -> dict[str, str]:
 def evaluate_replication_health(views: Views, refusals: Mapping[str, str]) -> HealthReport:
     """Evaluate the health shown to users. Full syncs and pending pings are transient, and ignored."""
     report = check_replication_converged(views)
-    syncing = syncing_replicas(views)
-    issues = [
-        issue
-        for issue in report.issues
-        if issue.kind != "hidden" and not (issue.kind == "replication" and issue.node in syncing)
-    ]
+    issues = report.lasting_issues(syncing_replicas(views))
     issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in refusals.items())
     return HealthReport(report.layout, tuple(issues))
 

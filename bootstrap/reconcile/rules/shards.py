@@ -8,6 +8,7 @@ from dataclasses import replace
 from valkey_bootstrap.planning.layout import Shard
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import SlotRange, count, divide, expand, gaps, union
+from valkey_bootstrap.reconcile.rules.topology import primaries_by_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 
@@ -40,11 +41,11 @@ def _current_slots(shard: Shard, nodes: Mapping[str, NodeView]) -> tuple[SlotRan
 def find_shard_mismatches(plan: Plan, views: Views) -> Iterator[tuple[str, str]]:
     """Find servers that are not in their planned shard, each with a description. Any node may be a shard's primary."""
     nodes = responding_servers(views)
-    names = {view.id: name for name, view in nodes.items()}
+    primaries = primaries_by_replica(nodes)
     for shard in plan.layout.shards:
         present = [name for name in shard.nodes if name in nodes]
         for name in present:
-            primary = names.get(nodes[name].primary or "", name)
+            primary = primaries.get(name, name)
             if primary not in shard.nodes:
                 yield name, f"is a replica of {primary}, which is in another shard"
         owners = [name for name in present if nodes[name].slots]

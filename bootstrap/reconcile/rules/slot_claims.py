@@ -6,8 +6,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.slots import SlotRange, common, gaps
+from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
+from valkey_bootstrap.reconcile.rules.topology import highest_epoch, unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, parse_nodes
 
 
@@ -95,8 +96,7 @@ def cluster_shards(claims: Mapping[str, SlotClaim], responding: Collection[str])
 
 def is_owned_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether other nodes own the slots of a claim, and therefore have its keys."""
-    unowned = gaps(pair for view in nodes.values() for pair in view.slots)
-    return claim is not None and not common(claim.slots, unowned)
+    return claim is not None and not common(claim.slots, unclaimed_slots(nodes))
 
 
 def epoch_bump_steps(
@@ -114,7 +114,7 @@ def epoch_bump_steps(
     ]
     if not outranked:
         return ()
-    highest = max((peer.epoch for view in nodes.values() for peer in view.peers.values()), default=0)
+    highest = highest_epoch(nodes)
     can_bump = [name for name in outranked if nodes[name].epoch < highest]
     if can_bump:
         return tuple(map(BumpEpoch, can_bump))

@@ -98,10 +98,9 @@ def _new_owners(
     free = common(free, gaps((slot, slot) for slot in holders))
     if not free:
         return assignments
-    names = {view.id: name for name, view in nodes.items()}
+    primaries = primaries_by_replica(nodes)
     for node in members:
-        primary = names.get(nodes[node.name].primary or "", node.name)
-        assignments.setdefault(primary, []).extend(common(node.slots, free))
+        assignments.setdefault(primaries.get(node.name, node.name), []).extend(common(node.slots, free))
     return assignments
 
 
@@ -137,19 +136,26 @@ def _shown_owners(nodes: Mapping[str, NodeView], slots: Sequence[SlotRange]) -> 
     return shown
 
 
+def primaries_by_replica(nodes: Mapping[str, NodeView]) -> dict[str, str]:
+    """Return replica -> primary, by name, for the replicas whose primary is among these nodes."""
+    names = {view.id: name for name, view in nodes.items()}
+    return {name: names[view.primary] for name, view in nodes.items() if view.primary in names}
+
+
+def highest_epoch(nodes: Mapping[str, NodeView]) -> int:
+    """Return the highest config epoch that any of these nodes knows."""
+    return max((peer.epoch for view in nodes.values() for peer in view.peers.values()), default=0)
+
+
 def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
     """Find replicas that another node permanently shows as primaries.
 
     That node has stored a higher config epoch for the replica than the replica's primary has, so it ignores what the
     replica reports about itself. See "Config epochs: the trap" in docs/internals/formation.md.
     """
-    names = {view.id: name for name, view in nodes.items()}
-    for replica, own in nodes.items():
-        primary = names.get(own.primary or "")
-        if primary is None:
-            continue
+    for replica, primary in primaries_by_replica(nodes).items():
         for observer, view in nodes.items():
-            peer = view.peers.get(own.id)
+            peer = view.peers.get(nodes[replica].id)
             if peer and peer.role == "primary" and peer.epoch > nodes[primary].epoch:
                 yield TrappedReplica(observer, replica, primary)
 
@@ -216,10 +222,11 @@ def exclude_nodes(nodes: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views without some nodes, and without what the others report about them."""
     ids = set(known_node_ids(nodes, views).values())
     names = {node.name for node in nodes}
-    return {name: _without_peers(view, ids) for name, view in views.items() if name not in names}
+    return {name: without_peers(view, ids) for name, view in views.items() if name not in names}
 
 
-def _without_peers(view: View, ids: Collection[str]) -> View:
+def without_peers(view: View, ids: Collection[str]) -> View:
+    """Return a view as it would be after ``CLUSTER FORGET`` of these ids."""
     if not isinstance(view, NodeView):
         return view
     return replace(view, peers={node_id: peer for node_id, peer in view.peers.items() if node_id not in ids})

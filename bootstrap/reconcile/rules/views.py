@@ -242,6 +242,14 @@ def responding_nodes(views: Views) -> dict[str, NodeView]:
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.is_member}
 
 
+def failed_polls(views: Views) -> dict[str, PollFailure]:
+    return {name: view for name, view in views.items() if isinstance(view, PollFailure)}
+
+
+def loading_servers(views: Views) -> list[str]:
+    return [name for name, view in failed_polls(views).items() if view.loading]
+
+
 def nodes_without_hostname(nodes: Mapping[str, NodeView]) -> list[str]:
     """Return the nodes for which some node redirects clients to `UNKNOWN_HOST`."""
     ids = {
@@ -252,8 +260,7 @@ def nodes_without_hostname(nodes: Mapping[str, NodeView]) -> list[str]:
 
 def is_only_loading(views: Views) -> bool:
     """Return whether some polls failed, and all of them because the server is still loading its data."""
-    failures = [view for view in views.values() if isinstance(view, PollFailure)]
-    return bool(failures) and all(view.loading for view in failures)
+    return 0 < len(loading_servers(views)) == len(failed_polls(views))
 
 
 def describe_aof_rewrite(views: Views) -> str:

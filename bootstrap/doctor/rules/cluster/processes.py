@@ -27,7 +27,7 @@ from valkey_bootstrap.doctor.rules.unresponsive import (
 from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, failed_polls, responding_servers
 from valkey_bootstrap.text import listing, plural
 
 
@@ -228,9 +228,7 @@ def _is_linked(evidence: Evidence, name: str) -> bool:
 
 def _explain_auth_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding:
     """Explain an authentication failure: either the credentials are wrong, or this node has a different password."""
-    refusing = [
-        node for node, other in evidence.views.items() if isinstance(other, PollFailure) and other.code == "login"
-    ]
+    refusing = [other for other in failed_polls(evidence.views).values() if other.code == "login"]
     responding = responding_servers(evidence.views)
     is_wrong_password = all_reject_credentials(evidence.views) if evidence.cluster else len(refusing) >= len(responding)
     if not is_wrong_password:

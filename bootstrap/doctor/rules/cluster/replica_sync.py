@@ -21,6 +21,7 @@ from valkey_bootstrap.doctor.rules.full_sync import last_replication_errors
 from valkey_bootstrap.doctor.rules.last_copy import check_last_copy
 from valkey_bootstrap.doctor.rules.server_health import check_replica_auth, link_failure_lines
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
+from valkey_bootstrap.reconcile.rules.topology import primaries_by_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 from valkey_bootstrap.text import plural
 
@@ -45,14 +46,10 @@ def find_key_count_diffs(views: Views) -> dict[str, KeyCountDiff]:
     separate replies.
     """
     nodes = responding_servers(views)
-    names = {view.id: name for name, view in nodes.items()}
     diffs = {}
-    for name, replica in nodes.items():
-        primary = names.get(replica.primary or "")
-        if primary is None or replica.link != "up":
-            continue
-        keys = _count_unexplained_keys(replica, nodes[primary])
-        if keys > 0:
+    for name, primary in primaries_by_replica(nodes).items():
+        keys = _count_unexplained_keys(nodes[name], nodes[primary])
+        if keys > 0 and nodes[name].link == "up":
             diffs[name] = KeyCountDiff(primary, keys)
     return diffs
 
@@ -134,12 +131,11 @@ def check_replication_links(evidence: Evidence, report: HealthReport, stuck: Col
 
     The `stuck` replicas are skipped: other findings explain why their full sync does not finish.
     """
-    nodes = responding_servers(evidence.views)
-    names = {view.id: name for name, view in nodes.items()}
+    primaries = primaries_by_replica(responding_servers(evidence.views))
     for name in _find_unlinked_replicas(evidence, report):
         if name in stuck:
             continue
-        primary = names.get(nodes[name].primary or "", "")
+        primary = primaries.get(name, "")
         auth_finding = check_replica_auth(evidence, name, primary, link_failure_lines(evidence, name))
         if auth_finding:
             yield auth_finding

@@ -10,7 +10,7 @@ from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualActi
 from valkey_bootstrap.doctor.rules.cluster.reachability import attribute_link_issues, describe_one_way_links
 from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport
-from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.views import failed_polls, responding_servers
 
 
 class _FindingTemplate(NamedTuple):
@@ -53,7 +53,7 @@ def report_unexplained_issues(evidence: Evidence, report: HealthReport, findings
     unknown = {nodes[finding.node].id for finding in errors if finding.cause == "unknown"}
     faulty = {error.node for error in errors} | {name for name, view in nodes.items() if view.primary in unknown}
     faulty_addresses = {addresses.meet for name, addresses in evidence.nodes.items() if name in faulty}
-    down = {name: view for name, view in evidence.views.items() if isinstance(view, PollFailure)}
+    down = failed_polls(evidence.views)
     link_findings = list(_check_disconnected_nodes(evidence, report, faulty, "link" if down else "flag"))
     # `processes.check_unresponsive_nodes` explains every authentication failure.
     unresponsive = [name for name, view in down.items() if name not in faulty and view.code != "login"]

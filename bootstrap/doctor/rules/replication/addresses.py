@@ -9,7 +9,7 @@ from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, mo
 from valkey_bootstrap.doctor.rules.single_container import PUBLISH_ADVICE, announce_host_advice
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
-from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, failed_polls
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES
 
 _SINGLE_HOST_ADVICE = (
@@ -103,7 +103,7 @@ def check_vanished_hostnames(evidence: ReplicationEvidence) -> Iterator[Finding]
     """Find external nodes whose hostnames disappeared with their containers, which stalls the Sentinels."""
     if evidence.cluster:
         return
-    unresponsive = [name for name, view in evidence.views.items() if isinstance(view, PollFailure)]
+    unresponsive = list(failed_polls(evidence.views))
     hosts = {
         name: evidence.advertised_address(name).host
         for name in unresponsive

@@ -21,7 +21,7 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_con
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
 from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, exclude_nodes, lost_nodes, node_domains
-from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, failed_polls, responding_servers
 
 
 async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status:
@@ -117,10 +117,8 @@ def find_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[s
     """
     members = {member.name: as_member(member) for member in deployment.nodes}
     nodes = responding_servers(views)
-    failures = {name: view.code for name, view in views.items() if isinstance(view, PollFailure)}
-    lost = lost_nodes(
-        [members[name] for name, code in failures.items() if code in ("unreachable", *TIMEOUT_CODES)], views
-    )
+    silent = [name for name, view in failed_polls(views).items() if view.code in ("unreachable", *TIMEOUT_CODES)]
+    lost = lost_nodes([members[name] for name in silent], views)
     if node in nodes:
         primary = nodes[node].primary
     elif node in lost:

@@ -10,9 +10,9 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.users import Users, acl_sync_commands, representative_node
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, as_map, responding_servers
 from valkey_bootstrap.reconcile.users import read_node_users, sync_users
 from valkey_bootstrap.text import listing
 
@@ -87,18 +87,9 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
         return
     source = max(owners, key=lambda name: len(nodes[name].functions))
     (libraries,) = await clients.read(source, ("FUNCTION", "LIST", "WITHCODE"))
-    loads = [("FUNCTION", "LOAD", "REPLACE", code) for code in parse_library_sources(libraries)]
+    if isinstance(libraries, ServerError):
+        raise NodeFailed(f"cannot copy the cluster's functions to the new nodes: {libraries}", code="refused")
+    loads = [("FUNCTION", "LOAD", "REPLACE", str(as_map(library)["library_code"])) for library in libraries]
     # A replica counts towards `min-replicas-to-write` only once it has acknowledged its data.
     await clients.acknowledge(views)
     await clients.run_checked(dict.fromkeys(empty_nodes, loads))
-
-
-def parse_library_sources(reply: Reply) -> list[str]:
-    """Return the source code of the libraries in a reply to FUNCTION LIST WITHCODE."""
-    if isinstance(reply, ServerError):
-        raise NodeFailed(f"cannot copy the cluster's functions to the new nodes: {reply}", code="refused")
-    sources = []
-    for library in reply:
-        fields = dict(zip(library[::2], library[1::2], strict=True))
-        sources.append(str(fields["library_code"]))
-    return sources

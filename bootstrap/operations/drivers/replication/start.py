@@ -46,7 +46,7 @@ from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable, unsynced_replicas
-from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
+from valkey_bootstrap.reconcile.rules.views import Views, loading_servers
 from valkey_bootstrap.text import listing, plural
 
 
@@ -139,7 +139,7 @@ async def _require_infra_network(cluster: ManagedDeployment, running: Collection
 async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
     """Poll the named nodes. Wait for servers that are still loading, since only then do they report their roles."""
     views = await ctx.all_clients.only(names).poll_with_retries()
-    loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
+    loading = loading_servers(views)
     if not loading:
         return views
 
