@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
-from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, follows_failovers, tls_files
+from valkey_bootstrap.exports.client_access import ClientAccess, follows_failovers, tls_files
 from valkey_bootstrap.exports.text import (
     CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
+    path_expression,
     required_files_comment,
     string_literal,
 )
@@ -52,6 +54,8 @@ _CONSTRUCTORS = {
     "standalone": "redis.NewClient(&redis.Options",
     "sentinel": "redis.NewFailoverClient(&redis.FailoverOptions",
 }
+
+_path_expr = partial(path_expression, read_variable='os.Getenv("{}")')
 
 
 def render_go_redis(access: ClientAccess) -> list[str]:
@@ -183,12 +187,6 @@ def _tls_lines(access: ClientAccess) -> list[str]:
     if not access.credentials.check_hostname:
         lines += _VERIFY_ONLY_CA
     return lines
-
-
-def _path_expr(file: ClientFile) -> str:
-    if not file.path:
-        return f"os.Getenv({string_literal(file.variable)})"
-    return string_literal(file.path)
 
 
 def _address_map(access: ClientAccess) -> list[str]:

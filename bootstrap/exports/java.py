@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
 from valkey_bootstrap.exports.client_access import (
     CONNECT_TIMEOUT_SECONDS,
@@ -16,6 +17,7 @@ from valkey_bootstrap.exports.text import (
     CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
+    path_expression,
     required_files_comment,
     string_literal,
 )
@@ -26,6 +28,8 @@ _FILE_IMPORTS = ("java.nio.file.Files", "java.nio.file.Path")
 
 _JEDIS_CLIENTS = {"cluster": "RedisClusterClient", "standalone": "RedisClient", "sentinel": "RedisSentinelClient"}
 """The classes of Jedis 7. `JedisCluster`, `JedisPooled` and `JedisSentineled` are deprecated."""
+
+_path_expr = partial(path_expression, read_variable='System.getenv("{}")')
 
 
 def render_jedis(access: ClientAccess) -> list[str]:
@@ -324,12 +328,6 @@ def _password_expr(access: ClientAccess) -> str:
     if not credentials.password_file:
         return f"System.getenv({string_literal(PASSWORD_VARIABLE)})"
     return f"Files.readAllLines(Path.of({string_literal(credentials.password_file)})).get(0)"
-
-
-def _path_expr(file: ClientFile) -> str:
-    if not file.path:
-        return f"System.getenv({string_literal(file.variable)})"
-    return string_literal(file.path)
 
 
 def _address_map(access: ClientAccess, constructor: str) -> list[str]:

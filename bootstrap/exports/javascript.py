@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from valkey_bootstrap.exports.client_access import (
     CONNECT_TIMEOUT_SECONDS,
     TOPOLOGY_REFRESH_SECONDS,
     ClientAccess,
-    ClientFile,
     tls_files,
 )
 from valkey_bootstrap.exports.text import (
     CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
+    path_expression,
     required_files_comment,
     string_literal,
 )
@@ -30,6 +31,8 @@ _IOREDIS_RECONNECT = (
     '  if (error.message === "Connection is closed.") setImmediate(() => client.connect().catch(() => {}));',
     "});",
 )
+
+_path_expr = partial(path_expression, read_variable="process.env.{}")
 
 
 class _ClientSetup(NamedTuple):
@@ -243,12 +246,6 @@ def _password_expr(access: ClientAccess) -> str:
     if not credentials.password_file:
         return f"process.env.{PASSWORD_VARIABLE}"
     return f'readFileSync({string_literal(credentials.password_file)}, "utf8").split(/\\r?\\n/)[0]'
-
-
-def _path_expr(file: ClientFile) -> str:
-    if not file.path:
-        return f"process.env.{file.variable}"
-    return string_literal(file.path)
 
 
 def _address_map(access: ClientAccess) -> list[str]:

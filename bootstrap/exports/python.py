@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.exports.client_access import CONNECT_TIMEOUT_SECONDS, ClientAccess, ClientFile, Remap, tls_files
+from valkey_bootstrap.exports.client_access import CONNECT_TIMEOUT_SECONDS, ClientAccess, Remap, tls_files
 from valkey_bootstrap.exports.text import (
     CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
+    path_expression,
     required_files_comment,
     string_literal,
 )
+
+_path_expr = partial(path_expression, read_variable='os.environ["{}"]')
 
 
 class ClientLibrary(NamedTuple):
@@ -275,12 +279,6 @@ def _password_expr(access: ClientAccess) -> str:
     if not credentials.password_file:
         return f"os.environ[{string_literal(PASSWORD_VARIABLE)}]"
     return f'Path({string_literal(credentials.password_file)}).read_text("utf-8").split("\\n")[0]'
-
-
-def _path_expr(file: ClientFile) -> str:
-    if not file.path:
-        return f"os.environ[{string_literal(file.variable)}]"
-    return string_literal(file.path)
 
 
 def _address_map(remap: Remap) -> list[str]:

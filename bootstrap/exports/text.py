@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
-from valkey_bootstrap.exports.client_access import ClientAccess
+from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile
 
 PASSWORD_VARIABLE = "VALKEY_PASSWORD"  # noqa: S105 -- a variable's name
 
@@ -18,6 +18,11 @@ def string_literal(text: str) -> str:
     literal = json.dumps(text, ensure_ascii=False)
     # JSON does not escape some characters that control a terminal, or end a line in these languages.
     return re.sub(r"[\x7f-\x9f\u2028\u2029\ufeff\ud800-\udfff]", lambda match: f"\\u{ord(match[0]):04x}", literal)
+
+
+def path_expression(file: ClientFile, read_variable: str) -> str:
+    """Return the code for a file's path. `read_variable` is the code that reads the environment variable ``{}``."""
+    return string_literal(file.path) if file.path else read_variable.format(file.variable)
 
 
 def yaml_scalar(text: str) -> str:

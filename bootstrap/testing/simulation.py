@@ -28,13 +28,12 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, key_slot
-from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET, MAX_PORT
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure, View, Views
 
 ALL_SLOTS = (1 << SLOTS) - 1
-_MAX_PORT = 65535
 _HAS_PEERS_ERROR = "The user can assign a config epoch only when the node does not know any other node."
 
 BYTES_PER_WRITE = 37
@@ -335,7 +334,7 @@ class Simulation:
         except ValueError:
             raise Refused(f"Invalid node address specified: {address.host}:{address.port}") from None
         for port, label in ((address.port, "Port number"), (bus_port, "Cluster bus port number")):
-            if not 1 <= port <= _MAX_PORT:
+            if not 1 <= port <= MAX_PORT:
                 raise Refused(f"{label} is out of range")
         known = node.peers.values()
         if not any(peer.handshake and (peer.address, peer.bus_port) == (address, bus_port) for peer in known):

@@ -178,7 +178,7 @@ def _count_failed_attempts(evidence: Evidence, replica: str) -> int:
     sync = evidence.syncs[replica]
     first, last = sync.first.primary, sync.last.primary
     if evidence.log(replica) and evidence.log(sync.primary):
-        if _grep_log(evidence, sync.primary, _DROPPED):
+        if evidence.grep_log(sync.primary, _DROPPED):
             # A replica may load the entire snapshot before it notices that it was disconnected.
             return len(_drops_at_current_limit(evidence, replica))
         since_success = _SUCCESS.split(evidence.log(replica))[-1]
@@ -204,7 +204,7 @@ def _drops_at_current_limit(evidence: Evidence, replica: str) -> list[str]:
     primary = evidence.syncs[replica].primary
     limits = _buffer_limits(evidence.syncs[replica].last.primary)
     lowest = min(filter(None, limits), default=0)
-    drops = map(_DROPPED.search, _grep_log(evidence, primary, _DROPPED))
+    drops = map(_DROPPED.search, evidence.grep_log(primary, _DROPPED))
     return [drop.string for drop in drops if drop and 0 < lowest <= int(drop["bytes"])]
 
 
@@ -233,19 +233,19 @@ def _find_failure_causes(evidence: Evidence, replica: str, *, repeats: bool) -> 
         yield _SyncFailure(message, key, (), Configure("shorten the delay", key, str(DEFAULT_SYNC_DELAY), shard))
     if _drops_at_current_limit(evidence, replica):
         yield _explain_buffer_overflow(evidence, replica)
-    lines = _grep_log(evidence, replica, _CANNOT_STORE)
+    lines = evidence.grep_log(replica, _CANNOT_STORE)
     if lines:
         action = Configure(f"{DISK_ADVICE}, or enable diskless loading", "repl-diskless-load", "swapdb", (replica,))
         yield _SyncFailure("it cannot write the snapshot to disk", "dir", lines[-1:], action)
-    lines = _grep_log(evidence, primary, _CANNOT_SAVE)
+    lines = evidence.grep_log(primary, _CANNOT_SAVE)
     if lines and sync.last.primary.settings.get("repl-diskless-sync") == "no":
         action = Configure("enable diskless sync", "repl-diskless-sync", "yes", shard)
         yield _SyncFailure(f"{primary} cannot write the snapshot to disk", "dir", lines[-1:], action)
-    lines = _grep_log(evidence, primary, _CANNOT_FORK)
+    lines = evidence.grep_log(primary, _CANNOT_FORK)
     if lines:
         manual = ManualAction(f"set `vm.overcommit_memory=1` on the machine running {primary}, or add memory to it")
         yield _SyncFailure(f"{primary} cannot fork to write the snapshot", "", lines[-1:], manual)
-    lines = (*_grep_log(evidence, primary, _TIMED_OUT)[-1:], *_grep_log(evidence, replica, _TIMED_OUT)[-1:])
+    lines = (*evidence.grep_log(primary, _TIMED_OUT)[-1:], *evidence.grep_log(replica, _TIMED_OUT)[-1:])
     timeouts = [int(details.settings.get("repl-timeout", DEFAULT_REPL_TIMEOUT)) for details in sync.last]
     dropped = sync.last.primary.info_int("client_output_buffer_limit_disconnections") >= FAILURE_THRESHOLD
     if lines or (repeats and not dropped and min(timeouts) < DEFAULT_REPL_TIMEOUT):
@@ -282,11 +282,7 @@ def last_replication_errors(evidence: Evidence, *nodes: str) -> tuple[str, ...]:
     """Return the last replication error in each node's log, prefixed with the node's name."""
     entries = []
     for node in nodes:
-        lines = _grep_log(evidence, node, _REPLICATION_LINE)[-LINES_PER_ATTEMPT:]
+        lines = evidence.grep_log(node, _REPLICATION_LINE)[-LINES_PER_ATTEMPT:]
         errors = [line for line in lines if " # " in line]
         entries += [f"{node}: {line}" for line in (errors or lines)[-1:]]
     return tuple(entries)
-
-
-def _grep_log(evidence: Evidence, node: str, pattern: re.Pattern[str]) -> tuple[str, ...]:
-    return tuple(line.strip() for line in evidence.log(node).splitlines() if pattern.search(line))

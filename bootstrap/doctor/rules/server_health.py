@@ -115,15 +115,9 @@ def _find_denied_user(log: str) -> str:
 
 def link_failure_lines(evidence: Evidence, node: str) -> tuple[str, ...]:
     """Return the line of a replica's log that best explains why its replication link is down."""
-    lines = _grep_log(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-LINES_PER_ATTEMPT:]
+    lines = evidence.grep_log(node, "MASTER|PRIMARY|SYNC|NOPERM")[-LINES_PER_ATTEMPT:]
     refused = tuple(line for line in lines if "NOPERM" in line or "AUTH" in line)
     return (refused or lines)[-1:]
-
-
-def _grep_log(evidence: Evidence, node: str, *markers: str) -> tuple[str, ...]:
-    """Return the lines of a node's log that contain any of these substrings."""
-    lines = evidence.log(node).splitlines()
-    return tuple(line.strip() for line in lines if any(marker in line for marker in markers))
 
 
 def check_persistence(evidence: Evidence) -> Iterator[Finding]:
@@ -134,7 +128,7 @@ def check_persistence(evidence: Evidence) -> Iterator[Finding]:
         if failing and not evidence.refusals.get(name, "").startswith("MISCONF"):
             message = f"cannot write {listing(list(failing.values()))} to disk"
             repair = SNAPSHOT_ADVICE if "rdb_last_bgsave_status" in failing else DISK_ADVICE
-            lines = _grep_log(evidence, name, "fork: ", "No space left", "Read-only", "Permission denied", "rror")
+            lines = evidence.grep_log(name, "fork: |No space left|Read-only|Permission denied|rror")
             yield Finding(name, "cannot-save", message, repair, "dir", lines[-1:], "warning")
 
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.observe.status import not_healthy_error
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide_layout
-from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.moves import SlotMove
-from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
+from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange, planned_layout
 from valkey_bootstrap.planning.scaling import Change, PlacedLayout, diff_layouts, moves_between
 from valkey_bootstrap.planning.server_versions import Release, can_replicate, format_release
 from valkey_bootstrap.planning.site import ServerInfo
@@ -124,7 +124,7 @@ def decide_change(inputs: ChangeInputs, views: Views) -> Decision:
     _refuse_data_loss(inputs, [name for name, lost in dead.items() if lost.slots])
     current = current_layout({name: view for name, view in responding.items() if name not in unjoined}, dead)
     if inputs.resumed:
-        goal = _recorded_layout([node for node in inputs.nodes if node.name not in leaving])
+        goal = planned_layout([node for node in inputs.nodes if node.name not in leaving])
     else:
         _require_slot_coverage(inputs, current)
         context = _request_context(inputs, current, views, unjoined=unjoined.keys(), leaving=list(leaving))
@@ -191,14 +191,6 @@ def _ordered_changes(current: Layout, goal: Layout, nodes: Mapping[str, PlannedN
     order = list(nodes)
     ordered = sorted(diff_layouts(current, goal), key=lambda change: order.index(change.node))
     return tuple(replace(change, address=str(nodes[change.node].addresses.host)) for change in ordered)
-
-
-def _recorded_layout(nodes: Sequence[PlannedNode]) -> Layout:
-    return make_layout(
-        Shard(primary.name, primary.slots, tuple(node.name for node in nodes if node.primary == primary.name))
-        for primary in nodes
-        if primary.role == "primary"
-    )
 
 
 def _requested_layout(request: Request, context: RequestContext, dead: Mapping[str, LostNode]) -> Layout:

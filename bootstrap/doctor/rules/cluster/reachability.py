@@ -113,7 +113,7 @@ class _ProbeAnalyzer:
     unreplicated: Collection[str]  # the primaries that a replica is not connected to
 
     def findings(self) -> Iterator[Finding]:
-        down = {name for name, server in self.evidence.servers.items() if server.state != "running"}
+        down = self.evidence.not_running
         detached = self.evidence.detached_containers
         views = self.evidence.views.items()
         standalone = {name for name, view in views if isinstance(view, NodeView) and not view.cluster_mode}
@@ -125,7 +125,7 @@ class _ProbeAnalyzer:
             # report both.
             if probe.node in down | standalone or probe.node not in known:
                 continue
-            if {probe.node, probe.source} & detached or self._is_outdated_handshake(probe):
+            if probe.source in detached or self._is_outdated_handshake(probe):
                 continue
             # A firewall may block the bus port of an external server for this machine. That is only a fault if
             # connections between nodes are missing, too.

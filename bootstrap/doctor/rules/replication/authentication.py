@@ -8,7 +8,7 @@ from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.repair_actions import ManualAction, Wait
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
 from valkey_bootstrap.doctor.rules.unresponsive import CREDENTIALS_ADVICE, all_reject_credentials
-from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
+from valkey_bootstrap.reconcile.rules.views import NodeView, failed_polls
 from valkey_bootstrap.text import listing
 
 
@@ -21,9 +21,10 @@ def check_credentials(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 def _check_node_group(evidence: ReplicationEvidence, names: Sequence[str], kind: str) -> Iterator[Finding]:
     views = {name: evidence.views[name] for name in names}
-    down = {name for name, server in evidence.servers.items() if server.state != "running"}
-    unresponsive = {name: view for name, view in views.items() if isinstance(view, PollFailure) and name not in down}
-    refusing = {name: view.reason for name, view in unresponsive.items() if view.code == "login"}
+    failures = failed_polls(views).items()
+    refusing = {
+        name: view.reason for name, view in failures if view.code == "login" and name not in evidence.not_running
+    }
     responding = [name for name, view in views.items() if isinstance(view, NodeView)]
 
     # Case 1: the credentials are correct, because this tool stored them or other nodes of this kind accept them.

@@ -10,7 +10,6 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.primary_file import record_current_primary
 from valkey_bootstrap.operations.drivers.replication.unfreeze import unfreeze_servers
 from valkey_bootstrap.operations.nodes.shutdown import stop_servers
-from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 
 async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
@@ -23,14 +22,9 @@ async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
 
     servers = [name for name in running if name in cluster.addresses]
     if servers:
-        primary = await record_current_primary(
-            cluster, frozen, monitored=not set(sentinels) >= _running_sentinels(cluster)
-        )
+        is_monitored = not cluster.record.running.intersection(cluster.sentinels).issubset(sentinels)
+        primary = await record_current_primary(cluster, frozen, monitored=is_monitored)
         # A primary waits until its replicas have all writes, and for ten seconds if one of them is frozen.
         killed = await unfreeze_servers(cluster, frozen.intersection(servers), primary)
         await stop_servers(cluster, [name for name in servers if name == primary], ctx.reporter)
         await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], ctx.reporter)
-
-
-def _running_sentinels(cluster: ManagedDeployment) -> frozenset[str]:
-    return cluster.record.running.intersection(cluster.sentinels)
