@@ -40,15 +40,28 @@ SELECTIONS = [
     # What happened after `create dev`, the command's flags, and the cluster of: most commands, `delete`, `reset`.
     # 1. The command line.
     (f"create a; {RUN}; NAME=a", "-c dev --config a.toml", "dev", "dev", "dev"),
+    (RUN_ELSEWHERE, "-c tests", "tests", "tests", "tests"),
+    ("run --name dev", "-c dev", "dev", "dev", "dev"),
+    ("repository one; create a; repository two", "-c a", "a", "a", "a"),
     # 2. The file of --config.
     ("create a; project dev", "--config a.toml", "a", "a", "a"),
     ("create a; NAME=dev", "--config a.toml", ASKS, ASKS, ASKS),
     (f"create a; {RUN}", "--config a.toml", ASKS, ASKS, ASKS),
     (RUN_ELSEWHERE, "--config unnamed.toml", "tests", "tests", "tests"),
+    (f"{RUN_ELSEWHERE}; NAME=dev", "--config unnamed.toml", "tests", "tests", "tests"),
+    ("create valkey", "--config unnamed.toml", "valkey", "valkey", "valkey"),
+    ("create valkey; create a; NAME=a", "--config unnamed.toml", "a", "a", "a"),
+    ("create a; NAME=a", "--config a.toml", "a", "a", "a"),
+    ("create a --state-root other; run --name a --state-root other", "--config a.toml", "a", "a", "a"),
+    ("repository one; create valkey; repository two", "--config ../unnamed.toml", "valkey", ASKS, "valkey"),
     # 3. A node's name: the test tries one in every row without flags.
     # 4. VALKEY_BOOTSTRAP_NAME.
     ("project a; create a; NAME=dev", "", "dev", "dev", ASKS),
     (f"{RUN_ELSEWHERE}; NAME=dev", "", "dev", "dev", ASKS),
+    (f"{RUN_ELSEWHERE}; NAME=tests", "", "tests", "tests", "tests"),
+    ("run --name dev; NAME=dev", "", "dev", "dev", ASKS),
+    (f"{RUN}; delete tests; create tests; NAME=tests", "", "tests", "tests", ASKS),
+    ("repository one; create a; repository two; NAME=a", "", "a", "a", ASKS),
     # 5. `run`, which created its cluster.
     (RUN, "", "tests", "tests", "tests"),
     (f"NAME=dev; {RUN_ELSEWHERE}", "", "tests", "tests", "tests"),
@@ -80,6 +93,8 @@ SELECTIONS = [
     (f"create {KEPT}", "", "dev", ASKS, ASKS),
     (f"delete dev; create {KEPT}", "", ASKS, ASKS, ASKS),
     ("delete dev; create kept-cache", "", "kept-cache", "kept-cache", ASKS),
+    ("delete dev; repository one; create a", "", "a", "a", ASKS),
+    ("delete dev; repository one; create a; repository two", "", "a", ASKS, ASKS),
 ]
 
 
@@ -121,6 +136,10 @@ def play(command, monkeypatch, tmp_path):
             match step.replace("=", " = ").split():
                 case ["project", name]:
                     Path("pyproject.toml").write_text(f'[tool.valkey-bootstrap]\nname = "{name}"')
+                case ["repository", name]:
+                    (tmp_path / name / ".git").mkdir(parents=True)
+                    (tmp_path / name / "seed.txt").write_text("SET a 1")
+                    monkeypatch.chdir(tmp_path / name)
                 case [variable, "=", *value]:
                     monkeypatch.setenv(f"VALKEY_BOOTSTRAP_{variable}", "".join(value))
                 case ["create", *args]:
@@ -176,6 +195,23 @@ def test_the_documented_order(command, play, row):
     if not flags and "dev" in command.ok("list", "-q").split():
         for line in DESTRUCTIVE_WITH_NODE:
             assert selected(command, line.format("dev0")) == "dev", line
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ("project a", "dev"),
+        ("project a; create a", "a"),
+        ("project a; delete dev", ASKS),
+        (f"project a; {RUN}", "tests"),
+    ],
+)
+def test_only_a_command_that_shows_a_cluster_looks_outside_the_project(command, play, steps, expected):
+    play(steps)
+    for line in ("status", "status --json", "logs", "wait", "doctor"):
+        assert selected(command, line) == expected, line
+    assert selected(command, "status -o url") == (ASKS if expected == "dev" else expected)
+    assert ("does not belong to it" in command("status").stderr) == (expected == "dev")
 
 
 def test_the_table_covers_every_command():
