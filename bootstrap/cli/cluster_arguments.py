@@ -1,27 +1,27 @@
-"""Reads the arguments and flags that name a cluster. `operations/lookup/cluster_query.py` then chooses it."""
+"""Reads the arguments and flags that name a cluster. `choose_cluster` then chooses it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_nodes, raw_args
-from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.config.project import find_named_project
+from valkey_bootstrap.config.project import find_project_name
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import (
+    ClusterFile,
     ClusterQuery,
-    KnownCluster,
+    Location,
+    Purpose,
     is_address,
+    split_addresses,
     with_arg_replaced,
-    with_option,
 )
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.spec_fields import RuntimeKind
+from valkey_bootstrap.reconcile.connections.urls import url_to_address
 from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
@@ -29,46 +29,40 @@ if TYPE_CHECKING:
     from valkey_bootstrap.runtimes import Inventory
 
 
-def with_scope(query: ClusterQuery, output: OutputOptions) -> ClusterQuery:
-    """Restrict a query that names no cluster to the enclosing `run`, or else to the current project, if any."""
-    if query.clusters or query.default:
-        return query
-    run = current_run_cluster(output.state_root)
-    if run is not None:
-        return replace(query, run=run)
-    return replace(query, project=find_named_project())
-
-
-def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
-    """Pop the runtime and the state root from `flags`, and return where to look for the cluster.
-
-    A child of `run` finds its cluster without repeating the flags that were passed to `run`.
-    """
+def pop_query(
+    flags: dict[str, Any], purpose: Purpose, nodes: Sequence[str] = (), node_command: str = ""
+) -> ClusterQuery:
+    """Pop the flags that select a cluster, and read the --config file, the enclosing `run` and the project."""
+    args, default = pop_clusters(flags)
+    config: ConfigFile | None = flags.pop("config")
     runtime = flags.pop("runtime")
-    state_root = flags.pop("state_root")
-    if query.run and not query.nodes:
-        return query.run.runtime, query.run.state_root
-    run_info = current_run_cluster()
-    if run_info is None or is_from_command_line("state_root"):
-        return runtime, state_root
-    has_run_node_name = any(map(KnownCluster(run_info.name).has_node, query.nodes))
-    is_default = query.run is not None or query.default == run_info.name
-    has_run_node_index = is_default and all(node.isdecimal() for node in query.nodes)
-    targets_run_node = not query.clusters and (has_run_node_name or has_run_node_index)
-    if query.name != run_info.name and not targets_run_node:
-        return runtime, state_root
-    if not is_from_command_line("runtime"):
-        runtime = run_info.runtime
-    return runtime, run_info.state_root
+    run = current_run_cluster()
+    # A file need only be valid if it is used. Naming the cluster thus gets around a broken one.
+    file = None
+    if config is not None and not args:
+        spec = config.lookup_spec()
+        file = ClusterFile(str(config.path), spec.name if "name" in config.fields else "")
+        if not (is_from_command_line("runtime") or is_from_environment("runtime")):
+            runtime = spec.runtime
+    project = "" if args or file or default or run else find_project_name()
+    return ClusterQuery(
+        tuple(url_to_address(ref) for arg in args for ref in split_addresses(arg)),
+        tuple(map(url_to_address, nodes)),
+        purpose,
+        file=file,
+        default=url_to_address(default),
+        run=run,
+        project=project,
+        location=Location(runtime, flags.pop("state_root")),
+        has_runtime_flag=is_from_command_line("runtime"),
+        has_state_root_flag=is_from_command_line("state_root"),
+        argv=raw_args(),
+        node_command=node_command,
+    )
 
 
 def pop_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
-    """Pop the clusters named by positional arguments, ``--cluster`` or ``--config`` from `flags`.
-
-    Returns:
-        The named clusters, and the default from the environment, which applies if the command line names none.
-        If the ``--config`` file names the cluster, its runtime becomes the default in `flags`.
-    """
+    """Pop the clusters named by positional arguments or ``--cluster``, and the default from the environment."""
     args = flags.pop("words", ())
     flag_value = flags.pop("cluster")
     default = ""
@@ -76,38 +70,10 @@ def pop_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
         default = flag_value
     elif flag_value is not None:
         args = (*args, flag_value)
-    clusters = tuple(dict.fromkeys(args))
-    if "" in clusters:
+    if "" in args:
         # Without this, `delete "$NAME"` would delete the only cluster if the variable is not set.
         raise UsageError("the cluster name is empty", hint="omit it, or check the variable that holds it")
-    config: ConfigFile | None = flags.pop("config")
-    if config is None or clusters:
-        return clusters, default
-    spec = config.lookup_spec()
-    if "name" not in config.fields and current_run_cluster() is not None:
-        return (), ""
-    if not (is_from_command_line("runtime") or is_from_environment("runtime")):
-        flags["runtime"] = spec.runtime
-    return (_name_from_config(config, default),), default
-
-
-def _name_from_config(config: ConfigFile, env_name: str) -> str:
-    """Return the name of the cluster that `create` created from a configuration file."""
-    config_name = config.lookup_spec().name
-    run_info = current_run_cluster()
-    if "name" not in config.fields:
-        return env_name or config_name
-    # A cluster may have been created from this file under another name.
-    if run_info is not None and run_info.name != config_name:
-        raise _name_conflict_error(config, config_name, f'`run` is using the cluster "{run_info.name}"')
-    if env_name not in ("", config_name):
-        raise _name_conflict_error(config, config_name, f'{options.env_var("name")} is set to "{env_name}"')
-    return config_name
-
-
-def _name_conflict_error(config: ConfigFile, name: str, other: str) -> UsageError:
-    hint = f"specify one: {with_option(raw_args(), '-c', 'NAME')}"
-    return UsageError(f'`{config.path}` specifies the cluster "{name}", but {other}', code="which-cluster", hint=hint)
+    return tuple(dict.fromkeys(args)), default
 
 
 _NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
@@ -121,10 +87,9 @@ class ClusterNames:
     """
 
     def __init__(self, runtime: RuntimeKind, state_root: str | None, *, optional_engine: bool = False) -> None:
-        self._runtime: RuntimeKind = runtime
-        self._state_root = state_root
+        self._location = Location(runtime, state_root)
         self._optional_engine = optional_engine
-        self._inventory: Inventory | None = None
+        self.listed: dict[Location, Inventory] = {}
 
     @classmethod
     def from_flags(cls, flags: Mapping[str, Any]) -> ClusterNames:
@@ -140,16 +105,12 @@ class ClusterNames:
         run_info = current_run_cluster()
         if run_info is not None and run_info.name == name:
             return True
-        self._inventory = anyio.run(
-            partial(list_clusters, self._runtime, state_root=self._state_root, optional_engine=self._optional_engine)
+        runtime, state_root = self._location
+        inventory = anyio.run(
+            partial(list_clusters, runtime, state_root=state_root, optional_engine=self._optional_engine)
         )
-        return any(listed.record.name == name for listed in self._inventory.clusters)
-
-    def inventory_for(self, runtime: RuntimeKind, state_root: str | None) -> Inventory | None:
-        """Return the clusters that `exists` has listed, if it has done so for this runtime and state root."""
-        if (runtime, state_root) != (self._runtime, self._state_root):
-            return None
-        return self._inventory
+        self.listed[self._location] = inventory
+        return any(listed.record.name == name for listed in inventory.clusters)
 
 
 def begins_with_cluster(args: Sequence[str], names: ClusterNames, *, has_config: bool) -> bool:

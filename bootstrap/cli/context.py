@@ -14,29 +14,22 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from valkey_bootstrap.cli import render, signals, style
-from valkey_bootstrap.cli.cluster_arguments import (
-    ClusterNames,
-    pop_clusters,
-    pop_location,
-    reject_multiple_clusters,
-    with_scope,
-)
-from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_credentials, raw_args
+from valkey_bootstrap.cli.cluster_arguments import ClusterNames, pop_clusters, pop_query, reject_multiple_clusters
+from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_credentials
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.printing import print_json, print_lines, print_verbatim
 from valkey_bootstrap.cli.progress import log_events, make_progress
+from valkey_bootstrap.config.project import is_outside_project
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import hosts_line
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address, split_addresses
-from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
-from valkey_bootstrap.reconcile.connections.urls import is_url, url_to_address, with_url_credentials
+from valkey_bootstrap.operations.lookup.cluster_query import Purpose, is_address
+from valkey_bootstrap.reconcile.connections.urls import is_url, with_url_credentials
 from valkey_bootstrap.reconcile.rules.failure_causes import REJECTED_CERTIFICATE_HINT
 
 if TYPE_CHECKING:
@@ -144,9 +137,7 @@ class ClusterCliContext(CliContext):
 
     Args:
         nodes: every NODE on the command line. A node's full name or address identifies its cluster.
-        for_one_node: see `ClusterQuery`.
-        only_displays: whether the command neither changes the cluster nor directs clients to it. If the project has no
-            cluster, such a command falls back to one from elsewhere.
+        for_one_node: the `node_command` of `ClusterQuery`.
         names: what the command has used to tell a cluster's name from its other arguments.
     """
 
@@ -154,29 +145,23 @@ class ClusterCliContext(CliContext):
         self,
         flags: dict[str, Any],
         *nodes: str,
+        purpose: Purpose = "change",
         for_one_node: str = "",
-        only_displays: bool = False,
         names: ClusterNames | None = None,
     ) -> None:
         super().__init__(flags)
-        clusters, default = pop_clusters(flags)
-        clusters = tuple(address for arg in clusters for address in split_addresses(arg))
-        if not all(map(is_address, clusters)):
-            reject_multiple_clusters(clusters)
-        addresses = tuple(map(url_to_address, clusters))
-        node_refs = tuple(map(url_to_address, nodes))
-        query = ClusterQuery(addresses, node_refs, url_to_address(default), raw_args(), for_one_node)
-        self.query = with_scope(query, self.output)
-        self._only_displays = only_displays
-        self._fallback_name = ""  # the last one that was reported; `wait` looks up its cluster repeatedly
+        clusters, default = pop_clusters(dict(flags))
         self.urls = [ref for ref in (*(clusters or [default]), *nodes) if is_url(ref)]
+        self.query = pop_query(flags, purpose, nodes, for_one_node)
+        if not all(map(is_address, self.query.clusters)):
+            reject_multiple_clusters(self.query.clusters)
+        self._fallback_name = ""  # the last one that was reported; `wait` looks up its cluster repeatedly
         # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
         self._credentials = pop_credentials(flags)
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
-        self._runtime, self._state_root = pop_location(flags, self.query)
-        self._inventory = names.inventory_for(self._runtime, self._state_root) if names else None
+        self._listed = names.listed if names else {}
         self._external_seeds: tuple[str, ...] = ()
         self._warn_on_other_cluster = not (clusters or default)
 
@@ -236,39 +221,20 @@ class ClusterCliContext(CliContext):
         return deployment
 
     async def _find_target(self) -> ListedCluster | tuple[str, ...]:
-        """Find the cluster, or else the fallback for a command line that names none."""
-        try:
-            return await self._look_up(self.query)
-        except UsageError as error:
-            if self.query.project and self._only_displays and error.code == "no-such-cluster":
-                return await self._find_outside_project(error)
-            raise
+        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, select_cluster
 
-    async def _find_outside_project(self, project_error: UsageError) -> ListedCluster | tuple[str, ...]:
-        try:
-            target = await self._look_up(replace(self.query, project=None))
-        except UsageError as error:
-            if error.code == "no-such-cluster":
-                raise project_error from None
-            raise
-        if not isinstance(target, tuple) and target.record.name != self._fallback_name:
-            self._fallback_name = target.record.name
-            message = f'this project has no cluster: showing "{self._fallback_name}", which does not belong to it'
-            Reporter(self._fallback_name, self.progress).emit("note.made", message=message, important=True)
-        return target
-
-    async def _look_up(self, query: ClusterQuery) -> ListedCluster | tuple[str, ...]:
-        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, find_in_inventory
-
-        inventory = self._inventory
-        self._inventory = None
-        if inventory is not None and query.run is None:
-            return await find_in_inventory(query, inventory)
-        return await find_cluster_or_seeds(query, self._runtime, state_root=self._state_root)
+        selection = await select_cluster(self.query, is_outside_project, self._listed)
+        self._listed = {}
+        name = selection.choice.name
+        if selection.choice.is_outside_project and name != self._fallback_name:
+            self._fallback_name = name
+            message = f'this project has no cluster: showing "{name}", which does not belong to it'
+            Reporter(name, self.progress).emit("note.made", message=message, important=True)
+        return await find_cluster_or_seeds(selection)
 
     def _warn_if_not_run_cluster(self, deployment: Deployment) -> None:
         """Warn if this is not the cluster of the enclosing `run`, since the tests it started would not notice."""
-        run_info = current_run_cluster()
+        run_info = self.query.run
         if self._warn_on_other_cluster and run_info is not None and not run_info.is_same(deployment):
             self._warn_on_other_cluster = False
             message = f'"{deployment.name}" is not the `run` cluster; to target that one, use -c {run_info.name}'

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
@@ -18,8 +18,10 @@ from valkey_bootstrap.cli import signals, streams
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.printing import print_verbatim
-from valkey_bootstrap.cli.reset_cache import ResetCache
 from valkey_bootstrap.errors import UsageError
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.lifecycle.reset_history import ResetHistory
 
 _MIB = 2**20
 MAX_LINE_BYTES = _MIB
@@ -27,7 +29,7 @@ MAX_LINE_BYTES = _MIB
 
 _EXAMPLE = '["status", "--json"]'
 
-_reset_cache: ContextVar[ResetCache | None] = ContextVar("reset_cache", default=None)
+_reset_history: ContextVar[ResetHistory | None] = ContextVar("reset_history", default=None)
 """Set while `batch` runs a command."""
 
 
@@ -40,16 +42,18 @@ def batch() -> None:
 
     A failed command does not end the batch. Commands that run until you interrupt them are refused.
     """
+    from valkey_bootstrap.operations.lifecycle.reset_history import ResetHistory
+
     refuse_in_batch("another `batch`", hint="send its commands to this one")
     if sys.stdin is None:
         return
     if sys.stdin.isatty():
         OutputOptions().print_message(f"Type one JSON array of arguments per line, such as `{_EXAMPLE}`. Ctrl-D exits.")
-    reset_cache = ResetCache()
+    reset_history = ResetHistory()
     with signals.interrupt_on_signals() as raise_if_signalled:
         for line in _read_lines(sys.stdin.buffer):
             with streams.capture_output() as output:
-                exit_code = _run_line(line, reset_cache)
+                exit_code = _run_line(line, reset_history)
             # `main` has made collections rare. Without the oldest generation, one takes under a millisecond.
             gc.collect(generation=1)
             _write_reply(exit_code, output)
@@ -58,13 +62,13 @@ def batch() -> None:
 
 def refuse_in_batch(command: str, *, hint: str) -> None:
     """Raise `UsageError` under `batch`, where a command that does not end would keep all later ones waiting."""
-    if _reset_cache.get() is not None:
+    if _reset_history.get() is not None:
         raise UsageError(f"{command} cannot run inside `batch`", hint=hint)
 
 
-def current_reset_cache() -> ResetCache:
-    """Return the cache of the running `batch`, or else an empty one."""
-    return _reset_cache.get() or ResetCache()
+def current_reset_history() -> ResetHistory | None:
+    """Return the history of the running `batch`. It never takes part in selecting a cluster."""
+    return _reset_history.get()
 
 
 def _read_lines(file: BinaryIO) -> Iterator[bytes]:
@@ -77,18 +81,18 @@ def _read_lines(file: BinaryIO) -> Iterator[bytes]:
             chunk = read_chunk()
 
 
-def _run_line(line: bytes, reset_cache: ResetCache) -> int:
+def _run_line(line: bytes, reset_history: ResetHistory) -> int:
     from valkey_bootstrap.cli.app import run_cli
 
     try:
         args = _parse_arguments(line)
     except UsageError as error:
         return signals.print_error(error, OutputOptions())
-    token = _reset_cache.set(reset_cache)
+    token = _reset_history.set(reset_history)
     try:
         return run_cli(args)
     finally:
-        _reset_cache.reset(token)
+        _reset_history.reset(token)
 
 
 def _write_reply(exit_code: int, output: streams.CapturedOutput) -> None:

@@ -52,7 +52,7 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
 
     The exit code is 7 if the cluster is not healthy. Warnings do not affect the exit code.
     """
-    ctx = ClusterCliContext(flags, only_displays=True)
+    ctx = ClusterCliContext(flags, purpose="show")
     diagnosis = ctx.run(lambda: _diagnose(ctx, primary_name, quick=quick))
     document: object = diagnosis.as_dict()
     # Commands in the JSON output do not depend on how this tool was invoked, unless the caller sets its name.

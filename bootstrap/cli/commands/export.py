@@ -209,7 +209,7 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
     acl_variable = options.env_var("acl_file")
     if os.environ.get(acl_variable):
         raise UsageError(f"the file cannot have the users of {acl_variable}", hint="unset it, or use `create`")
-    names, default = pop_clusters({**flags, "config": None})
+    names, default = pop_clusters(dict(flags))
     reject_multiple_clusters(names)
     # An omitted boolean flag must not override the configuration file.
     values = {name: flags[name] for name in fields if flags[name] is not False}

@@ -3,30 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.commands.batch import current_reset_cache
+from valkey_bootstrap.cli.commands.batch import current_reset_history
 from valkey_bootstrap.cli.context import ClusterCliContext
-from valkey_bootstrap.cli.flag_values import is_from_command_line, pop_source_credentials, raw_args
+from valkey_bootstrap.cli.flag_values import pop_source_credentials, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.cli.project_notes import find_table_with_other_seed_data
-from valkey_bootstrap.cli.reset_cache import FinishedReset
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
-from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
-    from valkey_bootstrap.operations.transfer.sources import ParsedSources, Sources
+    from valkey_bootstrap.operations.transfer.sources import Sources
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
     from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 
@@ -56,7 +54,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     `from`, that data is loaded instead.
     """
     from valkey_bootstrap.operations.lifecycle import reset as operation
-    from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
+    from valkey_bootstrap.operations.lifecycle.reset_history import ResetHistory
     from valkey_bootstrap.reconcile.deployment import require_managed
 
     if given and empty:
@@ -66,69 +64,26 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()
-    implied = _implied_run_cluster(flags)
-    if implied:
-        flags["words"] = (implied.name,)
-        flags["runtime"] = implied.runtime
-    ctx = ClusterCliContext(flags)
-    # Under `run`, a --config file without a name stands for its cluster.
-    name = ctx.query.run.name if config and ctx.query.run else ctx.query.name
-    if not (name and (ctx.query.clusters or config)):
-        raise _name_required_error()
-    cache = current_reset_cache()
+    ctx = ClusterCliContext(flags, purpose="empty")
+    history = current_reset_history()
+    if history is None or dry_run:
+        history = ResetHistory()
 
-    async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
-        if implied and not implied.is_same(deployment):
-            raise _name_required_error()
-        cluster = require_managed(deployment)
-        last = cache.take(cluster) or FinishedReset(cluster, KnownServers(), None)
-        cluster = cluster.of(cluster.record, last.cluster.runtime, cluster.access)
-        sources = await _read_sources(cluster, request, ctx, timeout, last.seed_data)
-        reset_options = operation.ResetOptions(
-            timeout,
-            sources,
-            allow_eviction=allow_eviction,
-            known_servers=last.known_servers if implied else None,
-            is_temporary=implied is not None,
-        )
+    async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[Deployment, Sequence[str]]:
+        cluster = history.resume(require_managed(deployment))
+        sources = await _read_sources(cluster, request, ctx, timeout, history.seed_data)
+        reset_options = operation.ResetOptions(timeout, sources, allow_eviction=allow_eviction, history=history)
         await operation.reset(cluster, None, ctx.reporter(cluster), reset_options, preview=preview)
-        cache.put(FinishedReset(cluster, last.known_servers, sources.parsed if sources else None))
-        return deployment.discovery.title, sources.places if sources else ()
+        history.seed_data = sources if sources and sources.is_copy else None
+        return cluster, sources.places if sources else ()
 
     if dry_run:
         ctx.dry_run("Reset of", work)
         return
-    title, loaded = ctx.run_on_deployment(work)
+    cluster, loaded = ctx.run_on_deployment(work)
     state = f"contains the data from {listing(loaded)}" if loaded else "is empty"
-    document = {"format_version": FORMAT_VERSION, "name": name, "sources": loaded}
-    ctx.show(document, messages=[f'{title} "{name}" is reset and {state}'])
-
-
-def _implied_run_cluster(flags: Mapping[str, Any]) -> RunCluster | None:
-    """Return the cluster of the enclosing `run`, if that created it and the user names no other one."""
-    run_info = current_run_cluster()
-    if run_info is None or not run_info.temporary:
-        return None
-    if flags["words"] or flags["config"] or is_from_command_line("cluster"):
-        return None
-    return run_info if flags["cluster"] in (None, run_info.name) else None
-
-
-def _name_required_error() -> UsageError:
-    """An environment variable, an address or the default may select the wrong cluster."""
-    run_info = current_run_cluster()
-    if run_info is not None and not run_info.temporary:
-        return UsageError(
-            f'refusing to empty "{run_info.name}": `run` did not create it',
-            code="which-cluster",
-            hint="for a temporary cluster, start `run` without --name; or to delete all keys of this one: "
-            f"`valkey-bootstrap reset {run_info.name}`",
-        )
-    return UsageError(
-        "`reset` deletes all keys, so it needs the name of the cluster",
-        code="which-cluster",
-        hint="pass the name (see `valkey-bootstrap list`) or --config FILE",
-    )
+    document = {"format_version": FORMAT_VERSION, "name": cluster.name, "sources": loaded}
+    ctx.show(document, messages=[f'{cluster.discovery.title} "{cluster.name}" is reset and {state}'])
 
 
 class _SeedRequest(NamedTuple):
@@ -144,7 +99,7 @@ async def _read_sources(
     request: _SeedRequest,
     ctx: ClusterCliContext,
     timeout: float,
-    previous: ParsedSources | None,
+    previous: Sources | None,
 ) -> Sources | None:
     """Read the sources of the flags, or else those of the --config file, or else the recorded ones."""
     from valkey_bootstrap.api import make_sources

@@ -36,7 +36,7 @@ from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import child_environment
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, Location
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster
 from valkey_bootstrap.planning.spec_fields import RuntimeKind, StateRoot
 from valkey_bootstrap.reconcile.connections.own_traffic import FOR_MONITOR
@@ -224,11 +224,12 @@ def _run_with_monitor(
     from_file = {"settings": config.fields.get("settings", {})} if config else {}
     databases = _databases(read_spec({"settings": flags["settings"], "mode": "standalone"}, ctx.output, from_file)[0])
     access = replace(api.make_access(pop_credentials(flags), urls=[flags["monitor"]]), marks=FOR_MONITOR)
-    query = ClusterQuery((url_to_address(flags["monitor"]),), (), "", raw_args())
+    location = Location(flags["runtime"] or "auto", flags["state_root"])
+    query = ClusterQuery((url_to_address(flags["monitor"]),), location=location, argv=raw_args())
     uses_go = command[:1] == ("go",) or Path("go.mod").exists()
 
     async def work() -> int:
-        server, node = await find_server(query, access, flags["runtime"] or "auto", flags["state_root"])
+        server, node = await find_server(query, access)
         async with compat.following(server, node, databases, is_shared=True):
             if child is not None:
                 with ctx.signal_handler.forward_to(child.forward_signal):

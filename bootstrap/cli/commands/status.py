@@ -92,7 +92,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     # The other formats, including that of --quiet, give addresses to clients.
     is_table = flags["format"] == "text" and not flags["quiet"]
     is_json = flags["format"] == "json" or flags["as_json"]
-    ctx = ClusterCliContext(flags, only_displays=is_table or is_json)
+    ctx = ClusterCliContext(flags, purpose="show" if is_table or is_json else "change")
     if watch:
         _watch_status(ctx)
         return
@@ -147,7 +147,7 @@ def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None
     from valkey_bootstrap.operations.observe.wait import wait_healthy
 
     reject_positional_count(flags["words"], nodes)
-    ctx = ClusterCliContext(flags, only_displays=True)
+    ctx = ClusterCliContext(flags, purpose="show")
     reporter = Reporter(",".join(ctx.query.clusters) or ctx.query.default, ctx.progress)
     # `Cluster.wait` has a fixed list of nodes. Here the cluster is looked up each time, since nodes may still join.
     result = ctx.run(lambda: wait_healthy(ctx.find_deployment, reporter, nodes=nodes, timeout=timeout, serving=serving))

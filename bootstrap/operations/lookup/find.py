@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, choose_cluster
-from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
+from valkey_bootstrap.operations.lookup.choose_cluster import Choice, Listing, Search, choose_cluster
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, Location
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.spec_fields import StateRoot
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
@@ -29,93 +29,107 @@ from valkey_bootstrap.text import listing
 PROBE_SECONDS = 1.0
 """How long to wait for a server to accept a connection before its address is considered free."""
 
+IsOutsideProject = Callable[[str], bool]
+"""Returns whether a directory belongs to another project than the command. It reads files."""
 
-async def find_cluster_or_seeds(
-    query: ClusterQuery, runtime: str = "auto", *, state_root: StateRoot = None, stopped: bool = True
-) -> ListedCluster | tuple[str, ...]:
-    """Return the managed cluster that the query selects, or the query's addresses if they belong to none.
+
+class Selection(NamedTuple):
+    """The result of `choose_cluster`, and an inventory with only the clusters of that name."""
+
+    choice: Choice
+    inventory: Inventory
+
+
+async def select_cluster(
+    query: ClusterQuery, is_outside_project: IsOutsideProject | None = None, listed: Mapping[Location, Inventory] = {}
+) -> Selection:
+    """List the clusters that `choose_cluster` asks for, until it has chosen one.
+
+    Args:
+        is_outside_project: None for an API call, which has no project.
+        listed: all clusters of a location, if the caller has listed them already.
+
+    Raises:
+        UsageError: see `choose_cluster`.
+        Conflict: the cluster's record cannot be read.
+        RuntimeUnavailable: an engine cannot be queried, and either no cluster was found or the query has no name.
+    """
+    inventories = {Search(location): inventory for location, inventory in listed.items()}
+    # Finding a cluster's project takes file reads, so it is skipped where it cannot matter.
+    if not (query.project or query.purpose == "delete"):
+        is_outside_project = None
+    listings = {search: await _describe(inventory, is_outside_project) for search, inventory in inventories.items()}
+    while True:
+        try:
+            step = choose_cluster(query, listings)
+        except UsageError as error:
+            if inventories:
+                first, last = next(iter(inventories)), next(reversed(inventories))
+                _raise_if_engine_failed(error, inventories[last].errors, listings[last].clusters)
+                _mention_skipped_engine(error, inventories[last], first.name)
+            raise
+        if isinstance(step, Choice):
+            break
+        inventories[step] = await _list(step, is_engine_optional=bool(query.addresses))
+        listings[step] = await _describe(inventories[step], is_outside_project)
+
+    inventory = inventories[step.search]
+    if step.name:
+        inventory = replace(inventory, clusters=[each for each in inventory.clusters if each.record.name == step.name])
+        for cluster in inventory.clusters:
+            if cluster.record.error:
+                raise cluster.record.error
+    return Selection(step, inventory)
+
+
+async def _list(search: Search, *, is_engine_optional: bool) -> Inventory:
+    """Addresses alone are enough to reach external servers, so they need no engine."""
+    runtime, state_root = search.location
+    try:
+        return await list_clusters(runtime, state_root=state_root, name=search.name, optional_engine=is_engine_optional)
+    except RuntimeUnavailable:
+        if is_engine_optional:
+            return Inventory((), ())
+        raise
+
+
+async def _describe(inventory: Inventory, is_outside_project: IsOutsideProject | None) -> Listing:
+    records = [listed.record for listed in inventory.clusters]
+    if is_outside_project is None:
+        clusters = [known_cluster(record) for record in records]
+    else:
+        clusters = [await in_thread(_known_with_project, record, is_outside_project) for record in records]
+    return Listing(clusters, is_complete=not inventory.errors)
+
+
+def _known_with_project(record: Record, is_outside_project: IsOutsideProject) -> KnownCluster:
+    cluster = known_cluster(record)
+    if is_outside_project(record.working_directory):
+        return replace(cluster, foreign_directory=record.working_directory)
+    return replace(cluster, in_project=bool(record.working_directory), unrelated=_is_unrelated(record))
+
+
+async def find_cluster_or_seeds(selection: Selection, *, stopped: bool = True) -> ListedCluster | tuple[str, ...]:
+    """Return the managed cluster of a selection, or its addresses if they belong to none.
 
     Args:
         stopped: whether an address also matches a stopped cluster, provided that no other server responds there. The
             match may not be the cluster that the caller expects, so callers that delete data must pass False.
-
-    Raises:
-        UsageError: no cluster matches, or several do.
-        Conflict: the cluster's record cannot be read.
-        RuntimeUnavailable: an engine cannot be queried, and either no cluster was found or the query has no name.
     """
-    if query.run and not query.nodes:
-        return await _find_run_cluster(query, query.run)
-    if query.name:
-        # Looking up one name is faster than listing all clusters. It also raises an error for an unreadable record,
-        # whereas a listing skips that cluster.
-        inventory = await list_clusters(runtime, state_root=state_root, name=query.name)
-        if inventory.clusters:
-            return await _marked(require_single_cluster(inventory.clusters, query.name), state_root)
-        raise_engine_error(inventory.errors)
-    # The addresses alone are enough to reach external servers.
-    by_address = bool(query.clusters) and not query.name
-    try:
-        inventory = await list_clusters(runtime, state_root=state_root, optional_engine=by_address)
-    except RuntimeUnavailable:
-        if by_address:
-            return query.clusters
-        raise
-    match = await find_in_inventory(query, inventory, stopped=stopped)
-    return match if isinstance(match, tuple) else await _marked(match, state_root)
-
-
-async def _marked(cluster: ListedCluster, state_root: StateRoot) -> ListedCluster:
-    """Mark a cluster in containers, which may have been created with another state directory."""
+    choice, inventory = selection
+    if choice.name:
+        cluster = require_single_cluster(inventory.clusters, choice.name)
+        if choice.addresses and await _is_address_reused(choice.addresses, cluster):
+            return choice.addresses
+    else:
+        match = await _find_stopped_cluster(choice.addresses, inventory.clusters) if stopped else None
+        if match is None:
+            return choice.addresses
+        cluster = match
+    # A cluster in containers may have been created with another state directory.
     if cluster.record.network is not None and not cluster.record.owner:
-        await in_thread(mark_in_containers, resolve_state_root(state_root), cluster.record.name)
+        await in_thread(mark_in_containers, resolve_state_root(choice.search.location.state_root), cluster.record.name)
     return cluster
-
-
-async def find_in_inventory(
-    query: ClusterQuery, inventory: Inventory, *, stopped: bool = True
-) -> ListedCluster | tuple[str, ...]:
-    """Implement `find_cluster_or_seeds` with a list of all clusters."""
-    known = [await known_in_project(query, listed.record) for listed in inventory.clusters]
-    try:
-        chosen = choose_cluster(query, known, complete=not inventory.errors)
-    except UsageError as error:
-        _raise_if_engine_failed(error, inventory.errors, known)
-        _mention_skipped_engine(error, inventory, query.name)
-        raise
-    if isinstance(chosen, RunCluster):
-        return await _find_run_cluster(query, chosen)
-    if isinstance(chosen, tuple):
-        if not stopped:
-            return chosen
-        return await _find_stopped_cluster(chosen, inventory.clusters) or chosen
-    cluster = require_single_cluster([listed for listed in inventory.clusters if listed.record.name == chosen], chosen)
-    if cluster.record.error:
-        raise cluster.record.error
-    if query.addresses and await _is_address_reused(query.addresses, cluster):
-        return query.addresses
-    return cluster
-
-
-async def _find_run_cluster(query: ClusterQuery, run: RunCluster) -> ListedCluster | tuple[str, ...]:
-    """Look only in its own runtime and state directory, since others may have a cluster of the same name."""
-    named = replace(query, clusters=(run.name,), run=None)
-    return await find_cluster_or_seeds(named, run.runtime, state_root=run.state_root)
-
-
-async def known_in_project(query: ClusterQuery, record: Record) -> KnownCluster:
-    cluster = known_cluster(record)
-    project = query.project
-    if project is None:
-        is_foreign = query.is_foreign is not None and await in_thread(query.is_foreign, record.working_directory)
-        if is_foreign:
-            return replace(cluster, foreign_directory=record.working_directory)
-        return cluster
-    if record.name == project.cluster_name:
-        return replace(cluster, in_project=True)
-    if not await in_thread(project.contains, record.working_directory):
-        return cluster
-    return replace(cluster, in_project=True, unrelated=await in_thread(_is_unrelated, record))
 
 
 def _is_unrelated(record: Record) -> bool:
@@ -138,7 +152,7 @@ def _raise_if_engine_failed(
     raise_engine_error(failures)
 
 
-def _mention_skipped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
+def _mention_skipped_engine(error: UsageError, inventory: Inventory, name: str | None) -> None:
     """Extend the hint for a missing cluster: it may belong to an engine that was skipped."""
     if not inventory.skipped_engine or error.code != "no-such-cluster":
         return
@@ -204,7 +218,12 @@ def known_cluster(record: Record) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
     addresses = _address_aliases(record) if record.running else frozenset()
     return KnownCluster(
-        record.name, addresses, orphan=record.orphan, kept=is_kept(record.name), created_at=record.created_at
+        record.name,
+        addresses,
+        orphan=record.orphan,
+        kept=is_kept(record.name),
+        created_at=record.created_at,
+        owner_pid=record.owner.get("pid"),
     )
 
 
@@ -213,18 +232,8 @@ def _address_aliases(record: Record) -> frozenset[str]:
 
 
 def require_single_cluster(clusters: Sequence[ListedCluster], name: str) -> ListedCluster:
-    """Return the only cluster with this name. Raises `UsageError` if several runtimes have one.
-
-    It also does if the name of the enclosing `run`'s cluster now belongs to another `run`.
-    """
+    """Return the only cluster with this name. Raises `UsageError` if several runtimes have one."""
     if len(clusters) == 1:
-        run_cluster = current_run_cluster()
-        if run_cluster is not None and run_cluster.was_taken_over(clusters[0].record):
-            raise UsageError(
-                f'the `run` that started this command has ended, and another one has taken over "{name}"',
-                code="no-such-cluster",
-                hint="start the command again with `valkey-bootstrap run --reuse`",
-            )
         return clusters[0]
     runtimes = listing([cluster.record.runtime for cluster in clusters])
     raise UsageError(
@@ -255,11 +264,11 @@ async def find_node(deployment: Deployment, ref: str | int) -> Node:
     return resolve_node(ref, deployment.nodes, {row.name: row.id for row in rows})
 
 
-async def find_server(query: ClusterQuery, access: Access, runtime: str, root: StateRoot) -> tuple[Deployment, Node]:
+async def find_server(query: ClusterQuery, access: Access) -> tuple[Deployment, Node]:
     """Return the node with the query's address, or for a name the primary."""
     from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds
 
-    match = await find_cluster_or_seeds(query, runtime, state_root=root)
+    match = await find_cluster_or_seeds(await select_cluster(query))
     found = await open_cluster_or_seeds(match, access, every_seed=True)
     deployment = found.as_single_server() if isinstance(found, SentinelSeeds) else found
     if query.addresses:

@@ -33,23 +33,18 @@ class Sources:
     """Paths of files and directories, or HOST:PORT addresses and URLs of servers, which `access` connects to.
 
     Args:
-        was_loaded: the caller has loaded this data before. A reset then need not record it, or repeat its warnings.
-        parsed: the result of `read`.
+        data, opened: the result of `read`, and its files.
     """
 
     places: Sequence[str] = field(repr=False)
     access: Access
-    was_loaded: bool = False
-    parsed: ParsedSources | None = None
+    data: SourceData | None = None
+    opened: _OpenedSources | None = None
 
     @property
-    def is_validated(self) -> bool:
-        return self.parsed is not None and self.parsed.is_validated
-
-    def mark_loaded(self) -> None:
-        assert self.parsed is not None, "`read` comes first"
-        self.was_loaded = True
-        self.parsed.is_validated = True
+    def is_copy(self) -> bool:
+        """Whether the files were small enough to be copied. Otherwise an edit also changes them here."""
+        return self.opened is not None and self.opened.size <= MAX_COPY_BYTES
 
     async def full_names(self) -> tuple[str, ...]:
         """Return the sources in a form that works from any directory."""
@@ -70,25 +65,32 @@ class Sources:
         _refuse_unreadable(unreadable)
 
     async def read(
-        self, reporter: Reporter, timeout: float, *, keep_going: bool = False, previous: ParsedSources | None = None
+        self, reporter: Reporter, timeout: float, *, keep_going: bool = False, previous: Sources | None = None
     ) -> SourceData:
         """Return the data. The sources are read once, and later calls return the cached result.
 
         If they have the same bytes as the `previous` ones, they are not parsed again.
         """
-        if self.parsed is None:
-            opened = await self._open(reporter, timeout)
-            files = plural(len(opened.files), "file")
-            with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
-                if previous is not None and previous.matches(self.places, opened):
-                    self.parsed = previous
-                else:
-                    summarize = partial(summarize_sources, keep_going=keep_going)
-                    data = await in_thread(summarize, opened.files, opened.complete)
-                    self.parsed = ParsedSources(tuple(self.places), opened, data)
-            for warning in self.parsed.data.warnings:
-                reporter.warn(warning)
-        return self.parsed.data
+        if self.data is not None:
+            return self.data
+        opened = await self._open(reporter, timeout)
+        files = plural(len(opened.files), "file")
+        with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
+            if previous is not None and previous.data is not None and previous.has_same_files(self.places, opened):
+                self.data, self.opened = previous.data, previous.opened
+                return self.data
+            summarize = partial(summarize_sources, keep_going=keep_going)
+            self.data = await in_thread(summarize, opened.files, opened.complete)
+            self.opened = opened
+        for warning in self.data.warnings:
+            reporter.warn(warning)
+        return self.data
+
+    def has_same_files(self, places: Sequence[str], opened: _OpenedSources) -> bool:
+        """Return whether newly opened sources have the same names and bytes as these had."""
+        if self.opened is None or not self.is_copy or tuple(places) != tuple(self.places):
+            return False
+        return opened.size == self.opened.size and opened.contents() == self.opened.contents()
 
     async def _open(self, reporter: Reporter, timeout: float) -> _OpenedSources:
         # Files come first: a wrong path is reported before a server has sent gigabytes.
@@ -103,27 +105,6 @@ class Sources:
             opened.files += part.files
             opened.complete += part.complete
         return opened
-
-
-@dataclass(slots=True)
-class ParsedSources:
-    """The data of some sources. `is_validated` is whether the cluster has accepted it, so that it needs no checks."""
-
-    places: tuple[str, ...] = field(repr=False)
-    opened: _OpenedSources
-    data: SourceData
-    is_validated: bool = False
-
-    @property
-    def is_copy(self) -> bool:
-        """Whether the files are small enough to have been copied. Otherwise an edit also changes them here."""
-        return self.opened.size <= MAX_COPY_BYTES
-
-    def matches(self, places: Sequence[str], opened: _OpenedSources) -> bool:
-        """Return whether newly opened sources have the same names and bytes."""
-        if not self.is_copy or tuple(places) != self.places or opened.size != self.opened.size:
-            return False
-        return opened.contents() == self.opened.contents()
 
 
 @dataclass(slots=True)

@@ -203,3 +203,15 @@ def test_a_server_that_takes_the_port_during_a_reset_gets_neither_a_flush_nor_th
         for other in others:
             other.kill()
             other.wait()
+
+
+def test_seed_data_that_no_longer_fits_into_memory_fails_a_repeated_reset(processes, tmp_path):
+    seed = tmp_path / "seed.txt"
+    seed.write_text("".join(f"SET key{number} {'x' * 10_000}\n" for number in range(500)))
+    cluster = used(blocking.create(**processes.spec(mode="standalone", replicas=0), from_=seed))
+    cluster.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", "4mb")
+    with pytest.raises(NodeFailed) as raised:
+        cluster.reset()
+    assert raised.value.code == "keys-missing"
+    cluster.reset(allow_eviction=True)
+    assert 0 < cluster.call("DBSIZE")[0].reply < 500

@@ -72,6 +72,7 @@ SELECTIONS = [
     (f"{RUN}; create {KEPT}", "", "tests", "tests", "tests"),
     # 5. `run`, which was given the name of an existing cluster.
     ("run --name dev", "", "dev", ASKS, ASKS),
+    ("run --name dev", "--config unnamed.toml", "dev", ASKS, ASKS),
     ("create a; run --name a --config a.toml", "", "a", ASKS, ASKS),
     ("create a; run --name dev; delete dev", "", ASKS, ASKS, ASKS),
     ("create a --state-root other; project dev; run --name a --state-root other", "", "a", ASKS, ASKS),

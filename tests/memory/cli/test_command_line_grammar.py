@@ -390,7 +390,7 @@ def test_a_leading_cluster_name_needs_only_one_listing(
     async def look_up_again(*_: object, **__: object) -> None:
         raise RuntimeUnavailable("the clusters were listed again")
 
-    monkeypatch.setattr("valkey_bootstrap.operations.lookup.find.find_cluster_or_seeds", look_up_again)
+    monkeypatch.setattr("valkey_bootstrap.operations.lookup.find.list_clusters", look_up_again)
     assert "listed again" not in two(*line.split()).stderr
     # The first list was for another directory.
     assert "listed again" in two("cli", "shop", "--state-root", "other", "PING").stderr

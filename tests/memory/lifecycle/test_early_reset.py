@@ -6,7 +6,6 @@ import valkey_bootstrap
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.reset import ResetOptions, reset
 from valkey_bootstrap.operations.state.preview import Preview
-from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
 
 
 @pytest.fixture
@@ -21,7 +20,7 @@ async def test_a_dry_run_deletes_nothing(command, cluster):
     command.fill()
     preview = Preview("shop")
     reporter = Reporter("shop", None)
-    options = ResetOptions(60, known_servers=KnownServers())
+    options = ResetOptions(60, history=cluster._reset_history)
     await reset(cluster._deployment, cluster.plan, reporter, options, preview=preview)
     assert command.kept()
     assert preview.steps

@@ -22,6 +22,7 @@ from valkey_bootstrap.api import make_access
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.reset import ResetOptions, reset
+from valkey_bootstrap.operations.lifecycle.reset_history import ResetHistory
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.planning.site import parse_version
@@ -159,7 +160,7 @@ class ClusterModel:
 
         async def reset_as_planned():
             cluster = await _deployment()
-            options = ResetOptions(SECONDS, known_servers=self.known_servers)
+            options = ResetOptions(SECONDS, history=ResetHistory(cluster=cluster, servers=self.known_servers))
             await reset(cluster, self.first_plan, Reporter(NAME), options)
 
         self.keys, previous_keys = {}, self.keys

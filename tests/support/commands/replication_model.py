@@ -17,6 +17,7 @@ import valkey_bootstrap
 from valkey_bootstrap import BootstrapError, Cluster, NodeFailed, NotConverged
 from valkey_bootstrap.api import make_access
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+from valkey_bootstrap.operations.lifecycle.reset_history import ResetHistory
 from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.reconcile.connections.resp import NodeConnection
 from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
@@ -145,7 +146,8 @@ class ReplicatedModel:
 
     async def reset(self):
         self.keys.clear()
-        self.cluster._known_servers = self.known_servers  # as if one handle made all resets
+        # As if one handle made all resets.
+        self.cluster._reset_history = ResetHistory(cluster=self.cluster._deployment, servers=self.known_servers)
         await self.cluster.reset(timeout=SECONDS)
         status = await self.cluster.status()
         assert (status.healthy, status.primary, status.faults) == (True, status.nodes[0], ()), str(self)

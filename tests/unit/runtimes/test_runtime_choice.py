@@ -13,7 +13,7 @@ import pytest
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
-from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+from valkey_bootstrap.operations.lookup.find import select_cluster
 from valkey_bootstrap.operations.plan_inputs import survey
 from valkey_bootstrap.planning.addressing import Announcement
 from valkey_bootstrap.planning.site import Engine, Site
@@ -93,19 +93,19 @@ async def test_a_cluster_that_is_not_found_may_be_one_of_a_stopped_engine(
     machine.clusters, machine.engine = clusters, False
     monkeypatch.setattr(shutil, "which", lambda _: docker)
     with pytest.raises(UsageError, match='there is no cluster "shop"') as caught:
-        await find_cluster_or_seeds(ClusterQuery(("shop",)))
+        await select_cluster(ClusterQuery(("shop",)))
     assert caught.value.hint.startswith(hint)
 
 
 async def test_a_marked_cluster_is_not_missing_while_the_engine_is_stopped(machine: Machine) -> None:
     machine.clusters, machine.engine = {"blog": "process"}, False
     with pytest.raises(UsageError, match='there is no cluster "shop"'):
-        await find_cluster_or_seeds(ClusterQuery(("shop",)))
+        await select_cluster(ClusterQuery(("shop",)))
     mark_in_containers(resolve_state_root(None), "shop")
     for query in (ClusterQuery(("shop",)), ClusterQuery()):
         with pytest.raises(RuntimeUnavailable, match="the containers of shop: cannot connect to the Docker Engine"):
-            await find_cluster_or_seeds(query)
-    assert (await find_cluster_or_seeds(ClusterQuery(("blog",)))).record.name == "blog"
+            await select_cluster(query)
+    assert (await select_cluster(ClusterQuery(("blog",)))).choice.name == "blog"
 
 
 @pytest.mark.parametrize(

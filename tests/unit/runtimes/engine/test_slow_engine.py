@@ -9,7 +9,7 @@ import pytest
 
 from valkey_bootstrap import ClusterSpec, RuntimeUnavailable
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
-from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+from valkey_bootstrap.operations.lookup.find import select_cluster
 from valkey_bootstrap.runtimes import choose_runtime, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import connection, deferred, sdk_errors
@@ -55,8 +55,8 @@ def waits(monkeypatch):
         (choose_runtime, ClusterSpec(server="/x"), [SHORT]),
         (list_clusters, "docker", [LONG]),
         (list_clusters, "auto", [SHORT]),
-        (find_cluster_or_seeds, ClusterQuery(("shop",)), [LONG]),
-        (find_cluster_or_seeds, ClusterQuery(("local",)), [SHORT]),
+        (select_cluster, ClusterQuery(("shop",)), [LONG]),
+        (select_cluster, ClusterQuery(("local",)), [SHORT]),
     ],
 )
 async def test_only_commands_that_need_the_engine_wait_long(monkeypatch, waits, function, argument, expected):
