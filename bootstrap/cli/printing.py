@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from valkey_bootstrap.cli import render, style
 from valkey_bootstrap.redaction import mask_url_credentials
@@ -14,17 +14,18 @@ def print_lines(lines: Iterable[str], *, color: bool = False) -> None:
 
 
 def print_json(document: object) -> None:
-    print_verbatim([render.as_json(_redact_json(document))])
+    """Print a document with the credentials in URLs redacted. JSON encoding already escapes control characters."""
+    print_verbatim([render.as_json(map_strings(document, mask_url_credentials))])
 
 
-def _redact_json(value: object) -> object:
-    """Return a JSON value with the credentials in URLs redacted. JSON encoding already escapes control characters."""
+def map_strings(value: object, convert: Callable[[str], str]) -> object:
+    """Return a JSON value with each of its strings converted. Keys stay as they are."""
     if isinstance(value, Mapping):
-        return {key: _redact_json(item) for key, item in value.items()}
+        return {key: map_strings(item, convert) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_redact_json(item) for item in value]
+        return [map_strings(item, convert) for item in value]
     if isinstance(value, str):
-        return mask_url_credentials(value)
+        return convert(value)
     return value
 
 

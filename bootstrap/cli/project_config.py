@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from valkey_bootstrap.cli.cluster_arguments import ClusterNames
@@ -11,6 +10,7 @@ from valkey_bootstrap.cli.context import CliContext
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.project import find_project_config, refuse_insecure
+from valkey_bootstrap.operations.lookup.repositories import current_directory
 from valkey_bootstrap.planning.spec import ClusterSpec
 
 
@@ -19,11 +19,7 @@ def choose_config(flags: Mapping[str, Any], ctx: CliContext) -> ConfigFile | Non
     explicit: ConfigFile | None = flags["config"]
     if explicit is not None:
         return explicit
-    try:
-        directory = Path.cwd()
-    except OSError:
-        return None  # the working directory was deleted
-    config = find_project_config(directory)
+    config = find_project_config(current_directory())
     if config is None:
         return None
 

@@ -12,6 +12,7 @@ import click
 from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, ClusterCliContext, Exit
 from valkey_bootstrap.cli.help_format import GroupedCommand
+from valkey_bootstrap.cli.printing import map_strings
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
@@ -57,7 +58,7 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
     document: object = diagnosis.as_dict()
     # Commands in the JSON output do not depend on how this tool was invoked, unless the caller sets its name.
     if os.environ.get(options.env_var("program")):
-        document = _adapt_json_commands(document)
+        document = map_strings(document, style.adapt_commands)
     ctx.show(
         document,
         _format_diagnosis(diagnosis, client, ctx.stdout),
@@ -78,16 +79,6 @@ async def _diagnose(ctx: ClusterCliContext, primary_name: str | None, *, quick: 
         message = f'"{deployment.name}" has no Sentinels that monitor "{primary_name}"'
         raise UsageError(message, code="no-such-cluster", hint="omit --primary-name")
     return await Cluster(deployment).doctor(quick=quick, observer=ctx.progress)
-
-
-def _adapt_json_commands(value: object) -> object:
-    if isinstance(value, dict):
-        return {key: _adapt_json_commands(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_adapt_json_commands(item) for item in value]
-    if isinstance(value, str):
-        return style.adapt_commands(value)
-    return value
 
 
 def _format_diagnosis(diagnosis: Diagnosis, client: Client | None, stdout: style.Style) -> Iterator[str]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.lifecycle.existing_cluster import refuse_orphan, require_same_seed_data
+from valkey_bootstrap.operations.lookup.repositories import current_directory
 from valkey_bootstrap.operations.plan_inputs import plan_for_site
 from valkey_bootstrap.operations.security.protection import Login, build_secrets, with_saved_users
 from valkey_bootstrap.operations.security.tls_files import (
@@ -125,7 +125,8 @@ async def check_creation(
     spec = values.conceal_spec(spec, record.spec if record else None)
     plan = await plan_for_site(spec, runtime, record, explicit_fields=options.given, busy=busy_ports)
     if record is None:
-        plan = replace(plan, working_directory=options.working_directory or await in_thread(_working_directory))
+        directory = options.working_directory or await in_thread(current_directory)
+        plan = replace(plan, working_directory=str(directory or ""))
     if is_first_start:
         plan = replace(plan, sources=await options.source_names())
     if spec.allow_eviction:
@@ -166,10 +167,3 @@ async def check_existing(record: Record, options: CreateOptions) -> None:
     is_loaded = not record.blank and record.state.loading is None
     if is_loaded and options.sources is not None and options.compares_sources:
         await in_thread(require_same_seed_data, record, await options.source_names())
-
-
-def _working_directory() -> str:
-    try:
-        return str(Path.cwd())
-    except OSError:
-        return ""  # it was deleted

@@ -9,6 +9,14 @@ from pathlib import Path
 _MARKERS = (".git", ".hg", ".jj")
 
 
+def current_directory() -> Path | None:
+    """Return the working directory, or None if it was deleted."""
+    try:
+        return Path.cwd()
+    except OSError:
+        return None
+
+
 def find_repository(start: Path) -> Path | None:
     return next(filter(is_repository, (start, *start.parents)), None)
 
