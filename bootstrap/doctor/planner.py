@@ -26,10 +26,10 @@ from valkey_bootstrap.doctor.repair_actions import (
     RunCommand,
     Turn,
     Wait,
-    repair_phase,
 )
 from valkey_bootstrap.doctor.steps import RepairStep, RequestedAction, StepList, group_requests
 from valkey_bootstrap.planning.settings import format_set_command
+from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import loading_servers
 
 STEP_SEPARATOR = "; then "
@@ -60,7 +60,7 @@ def with_repair_plan(finding: Finding, evidence: Evidence) -> Finding:
     actions = finding.needs
     if finding.repair:
         actions = (ManualAction(finding.repair, finding.turn), *actions)
-    finding = replace(finding, needs=actions, turn=max(map(repair_phase, actions), default=finding.turn))
+    finding = replace(finding, needs=actions, turn=max((action.phase for action in actions), default=finding.turn))
     steps = Planner([finding], evidence, Preflight()).plan()
     return replace(finding, repair=STEP_SEPARATOR.join(step.text for step in steps))
 
@@ -176,9 +176,8 @@ class Planner(Generic[EvidenceT]):
         """Fix settings. If `set` must wait, use `CONFIG SET` first, because `start` needs writable primaries."""
         requests = [request for request in self.steps.requests_for(Configure) if request not in self._deferred_settings]
         if self._evidence.cluster and requests and not self._may_set(requests):
-            self.steps.add_command(
-                f"for now, {self._evidence.call_command('CONFIG SET', *_config_set_args(requests))}", requests
-            )
+            command = config_set(_requested_settings(requests))
+            self.steps.add_command(f"for now, {self._evidence.call_command(*command)}", requests)
             self._deferred_settings += requests
         else:
             self._persist_settings(requests)
@@ -197,9 +196,8 @@ class Planner(Generic[EvidenceT]):
         if not evidence.cluster:
             for group in group_requests(requests, lambda action: (action.key, action.value)):
                 nodes = list(dict.fromkeys(node for request in group for node in request.action.nodes))
-                self.steps.add_command(
-                    evidence.config_command("CONFIG SET", *_config_set_args(group), nodes=nodes), group
-                )
+                command = config_set(_requested_settings(group))
+                self.steps.add_command(evidence.config_command(*command, nodes=nodes), group)
         elif requests:
             self.steps.add_command(f"`{format_set_command(evidence.cluster, _requested_settings(requests))}`", requests)
 
@@ -263,10 +261,6 @@ class Planner(Generic[EvidenceT]):
 
 def _requested_settings(requests: Iterable[RequestedAction[Configure]]) -> dict[str, str]:
     return {request.action.key: request.action.value for request in requests}
-
-
-def _config_set_args(requests: Iterable[RequestedAction[Configure]]) -> list[str]:
-    return [arg for pair in _requested_settings(requests).items() for arg in pair]
 
 
 def _requested_nodes(requests: Iterable[RequestedAction[Restart | Resume]]) -> list[str]:

@@ -105,11 +105,10 @@ def parse_node_details(replies: Sequence[Reply]) -> NodeDetails:
         if isinstance(reply, ServerError)
     }
     info, config, *rest = (None if isinstance(reply, ServerError) else reply for reply in replies)
-    links = rest[0] if rest else None
     return NodeDetails(
         info=parse_info(str(info or "")),
         settings=_parse_string_map(config),
-        links=None if links is None else _parse_links(links),
+        links=_parse_links(rest[0]) if rest else {},
         refused=refused,
     )
 
@@ -118,7 +117,7 @@ def _parse_string_map(reply: Reply) -> dict[str, str]:
     return {key: str(value) for key, value in as_map(reply).items()}
 
 
-def _parse_links(reply: Any) -> Mapping[str, frozenset[str]]:
+def _parse_links(reply: Any) -> dict[str, set[str]]:
     if not isinstance(reply, list):
         return {}
     links: dict[str, set[str]] = {}
@@ -126,4 +125,4 @@ def _parse_links(reply: Any) -> Mapping[str, frozenset[str]]:
         fields = _parse_string_map(link)
         if "node" in fields:
             links.setdefault(fields["node"], set()).add(fields.get("direction", ""))
-    return {node: frozenset(directions) for node, directions in links.items()}
+    return links

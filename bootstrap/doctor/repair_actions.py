@@ -1,6 +1,7 @@
 """The repair actions that findings request. `planner.py` merges all actions of a run into one plan.
 
 An action's `advice` describes what its command does for the finding's node: "restart it, which restores its password".
+Its `phase` is when it can run.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ class ManualAction:
 class Restart:
     """Stops and starts a managed server, which restores the settings and credentials that this tool gave it."""
 
+    phase = Turn.STOP
     advice: str
     node: str
 
@@ -40,6 +42,7 @@ class Restart:
 class Resume:
     """Resumes a frozen managed server."""
 
+    phase = Turn.FIRST
     advice: str
     node: str
 
@@ -48,6 +51,7 @@ class Resume:
 class Configure:
     """Changes a setting permanently: on all nodes of a managed deployment, or on the given external `nodes`."""
 
+    phase = Turn.FIRST
     advice: str
     key: str
     value: str
@@ -58,11 +62,14 @@ class Configure:
 class ReplaceDead:
     """Replaces or removes dead nodes. The planner decides how, because that depends on all of them."""
 
+    phase = Turn.STOP
+
 
 @dataclass(frozen=True, slots=True)
 class ForceFullSync:
     """Empties a replica to force a full sync. If `node` is a primary, its `successor` is promoted first."""
 
+    phase = Turn.START
     advice: str
     node: str
     successor: str = ""
@@ -72,6 +79,7 @@ class ForceFullSync:
 class Promote:
     """Promotes `node` in place of `old_primary`, which may or may not respond. Not used in cluster mode."""
 
+    phase = Turn.RESCUE
     advice: str
     node: str
     old_primary: str
@@ -81,6 +89,7 @@ class Promote:
 class AwaitFailover:
     """Waits for external Sentinels to promote a replica. All other repairs depend on which one they choose."""
 
+    phase = Turn.RESCUE
     advice: str
 
 
@@ -88,6 +97,7 @@ class AwaitFailover:
 class CompleteFormation:
     """Runs `start` or `form`, so that all servers are up, know each other, and have their slots or their primary."""
 
+    phase = Turn.START
     advice: str
     timeout: int = 0  # in seconds; set if the default is too short
 
@@ -96,11 +106,14 @@ class CompleteFormation:
 class ReassignReplicas:
     """Moves replicas to other primaries. The planner decides which, because that depends on all of them."""
 
+    phase = Turn.LAST
+
 
 @dataclass(frozen=True, slots=True)
 class RunCommand:
     """Runs a subcommand that requires a healthy cluster. `arguments` does not include the cluster."""
 
+    phase = Turn.LAST
     advice: str
     subcommand: str
     arguments: tuple[str, ...]
@@ -117,6 +130,7 @@ class RunCommand:
 class Wait:
     """Waits for something that is in progress and will finish on its own."""
 
+    phase = Turn.WAIT
     advice: str
 
 
@@ -134,23 +148,3 @@ RepairAction = (
     | RunCommand
     | Wait
 )
-
-_PHASES = {
-    Restart: Turn.STOP,
-    Resume: Turn.FIRST,
-    Configure: Turn.FIRST,
-    ReplaceDead: Turn.STOP,
-    ForceFullSync: Turn.START,
-    Promote: Turn.RESCUE,
-    AwaitFailover: Turn.RESCUE,
-    CompleteFormation: Turn.START,
-    ReassignReplicas: Turn.LAST,
-    RunCommand: Turn.LAST,
-    Wait: Turn.WAIT,
-}
-
-
-def repair_phase(action: RepairAction) -> Turn:
-    if isinstance(action, ManualAction):
-        return action.phase
-    return _PHASES[type(action)]

@@ -137,10 +137,6 @@ class ReplicationEvidence(Evidence):
             return shlex.join(["valkey-bootstrap", "cli", "--node", str(address), *creds.flags])
         return f"{creds.cli_variable}valkey-cli {creds.cli_flags()}-h {shlex.quote(address.host)} -p {address.port}"
 
-    def cluster_command(self, subcommand: str, *args: str) -> str:
-        assert self.cluster, "only the doctor works on external Sentinels"
-        return Evidence.cluster_command(self, subcommand, *args)
-
     @property
     def doctor_command(self) -> str:
         """Lists all nodes for external Sentinels, because Sentinels discover only connected replicas."""

@@ -36,7 +36,6 @@ from valkey_bootstrap.operations.security.auth_check import (
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.fault_kinds import describe_effect
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 
 
@@ -75,7 +74,6 @@ class Diagnosis:
         """Return a JSON-serializable dict: that of `Status`, plus findings, steps, notes, ``dials`` and more."""
         return {
             **self.status.as_dict(),
-            "format_version": FORMAT_VERSION,
             "health": "ok" if self.healthy else "not ok",
             "findings": [finding.as_dict() for finding in self.findings],
             "steps": [step.as_dict() for step in self.steps],

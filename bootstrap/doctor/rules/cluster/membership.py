@@ -28,13 +28,12 @@ def check_duplicate_ids(evidence: Evidence) -> Iterator[Finding]:
         if view.run_id == nodes[other].run_id:
             yield Finding(name, "same-server", f"is the same server as {other}, at a different address", "pass it once")
             continue
-        key_counts = {node: nodes[node].key_count for node in (name, other)}
         message = f"has the same node ID as {other}: one nodes.conf is a copy of the other"
         repair = (
             "stop the server with the copy, move all files out of its directory, start it again, and add it "
             "to the cluster"
         )
-        line = f"{name} has {plural(key_counts[name], 'key')}, and {other} has {key_counts[other]}"
+        line = f"{name} has {plural(view.key_count, 'key')}, and {other} has {nodes[other].key_count}"
         yield Finding(name, "same-node-id", message, repair, "nodes.conf", (line,))
 
 

@@ -92,7 +92,7 @@ def describe_one_way_links(evidence: Evidence, node: str) -> Iterator[str]:
     if node not in views:
         return
     for name, details in evidence.details.items():
-        if details.links and details.links.get(views[node].id) == frozenset({"from"}):
+        if details.links.get(views[node].id) == {"from"}:
             yield f"{node} is connected to the bus port of {name}, but {name} has no connection back to {node}"
 
 
