@@ -167,7 +167,7 @@ def test_a_replica_that_lost_its_data_is_attached_again(plan: Plan, data: st.Dat
     simulation.lose(lost.name)
     steps = settle(plan, simulation)
     assert {step.node for step in steps if isinstance(step, Forget)} == {n.name for n in plan.nodes} - {lost.name}
-    assert {step.lost_id for step in steps if isinstance(step, Forget)} == {old}
+    assert {step.command[-1] for step in steps if isinstance(step, Forget)} == {old}
     assert check_converged(simulation.views()).layout == plan.layout
 
 

@@ -135,10 +135,11 @@ class Transition:
 
     def assert_may_forget(self, step: Forget) -> None:
         """Check that the forgotten node owns no slots, and that no member replicates it."""
-        node = next((node for node in self.simulation.nodes.values() if node.id == step.lost_id), None)
+        lost_id = step.command[-1]
+        node = next((node for node in self.simulation.nodes.values() if node.id == lost_id), None)
         if node is not None and node.name not in self.given_up:
             assert not node.slots
-        replica_names = [n.name for n in self.simulation.nodes.values() if n.primary == step.lost_id and n.up]
+        replica_names = [n.name for n in self.simulation.nodes.values() if n.primary == lost_id and n.up]
         assert not set(replica_names) & set(self.members)
 
     def converge(self) -> None:

@@ -36,10 +36,11 @@ from valkey_bootstrap.reconcile.migration.endpoints import (
     setslot_commands,
 )
 from valkey_bootstrap.reconcile.rules.batches import (
+    INITIAL_BATCH_KEYS,
     MAX_BATCH_BYTES,
     MAX_BATCH_COMMANDS,
     MAX_BATCH_KEYS,
-    BatchSize,
+    adjust_batch_size,
     keys_per_command,
     sample_indexes,
 )
@@ -194,7 +195,7 @@ class KeyMigrator:
     on_progress: KeyProgressCallback
     concurrency: int
     """The number of `KeyMigrator` objects that share the source, including this one."""
-    _batch_size: BatchSize = field(default_factory=BatchSize)
+    _batch_size: int = INITIAL_BATCH_KEYS
     _chunk: _SlotChunk | None = None
 
     async def run(self, chunks: Iterator[Sequence[int]]) -> None:
@@ -317,7 +318,7 @@ class KeyMigrator:
                 for slot, command, reply in zip(batch.slots, batch.commands, replies, strict=True):
                     if isinstance(reply, ServerError):
                         await self._retry_migrate(slot, command, reply)
-                self._batch_size = self._batch_size.adjusted(batch.keys, elapsed)
+                self._batch_size = adjust_batch_size(self._batch_size, batch.keys, elapsed)
                 self.on_progress(0, batch.keys)
 
     async def _retry_migrate(self, slot: int, command: Sequence[bytes], error: ServerError) -> None:

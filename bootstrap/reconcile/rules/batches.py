@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 
 MAX_BATCH_KEYS = 1000
 """The maximum number of keys per MIGRATE. A source serializes, sends and deletes that many in a few milliseconds."""
@@ -30,28 +29,23 @@ MAX_JOBS = 256
 """The maximum number of jobs for all slots of a source. Each job forks the source, which is slower with more data."""
 
 MIN_BATCH_KEYS = 10
+INITIAL_BATCH_KEYS = 100
 SAMPLES = 3
 
 
-@dataclass(frozen=True, slots=True)
-class BatchSize:
-    """The maximum number of keys per round trip. `adjusted` adapts it to the measured round-trip time."""
-
-    keys: int = 100
-
-    def adjusted(self, keys: int, seconds: float) -> BatchSize:
-        """Return the size after a round trip that moved `keys` keys and kept the source busy for `seconds`."""
-        if seconds > 2 * TARGET_SECONDS:
-            return replace(self, keys=max(MIN_BATCH_KEYS, min(self.keys, keys) // 2))
-        if seconds < TARGET_SECONDS and 2 * keys > self.keys:
-            return replace(self, keys=min(MAX_BATCH_KEYS, self.keys * 3 // 2))
-        return self
+def adjust_batch_size(batch_size: int, keys: int, seconds: float) -> int:
+    """Return the maximum keys per round trip, after one that moved `keys` and kept the source busy for `seconds`."""
+    if seconds > 2 * TARGET_SECONDS:
+        return max(MIN_BATCH_KEYS, min(batch_size, keys) // 2)
+    if seconds < TARGET_SECONDS and 2 * keys > batch_size:
+        return min(MAX_BATCH_KEYS, batch_size * 3 // 2)
+    return batch_size
 
 
-def keys_per_command(sizes: Sequence[int], batch_size: BatchSize) -> int:
+def keys_per_command(sizes: Sequence[int], batch_size: int) -> int:
     """Return how many keys of a slot go in one MIGRATE, at least 1."""
     mean = max(1, sum(sizes) // len(sizes)) if sizes else 1
-    return max(1, min(batch_size.keys, MAX_BATCH_KEYS, MAX_BATCH_BYTES // mean))
+    return max(1, min(batch_size, MAX_BATCH_KEYS, MAX_BATCH_BYTES // mean))
 
 
 def sample_indexes(count: int) -> tuple[int, ...]:

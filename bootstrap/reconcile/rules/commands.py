@@ -62,20 +62,10 @@ class AddSlots(Step):
 
     def __init__(self, node: str, slots: tuple[SlotRange, ...], *, confirm: bool = False) -> None:
         super().__init__(node, *(bound for pair in slots for bound in pair), confirm=confirm)
-        self.slots = slots
-
-
-class TakeSlot(Step):
-    """Assigns a slot to a primary that still attributes it to a node that has released it."""
-
-    prefix = "CLUSTER SETSLOT"
-
-    def __init__(self, node: str, slot: int, own_id: str) -> None:
-        super().__init__(node, slot, "NODE", own_id, confirm=True)
 
 
 class SetSlotOwner(Step):
-    """Tells a node who owns a slot that it is importing. The slot stays in the importing state."""
+    """Corrects whom a primary shows as the owner of a slot. Naming another node does not end an import."""
 
     prefix = "CLUSTER SETSLOT"
 
@@ -150,10 +140,6 @@ class Forget(Step):
     """Removes the id of a dead or leaving node from a node's list. The server refuses to learn it again for 60 s."""
 
     prefix = "CLUSTER FORGET"
-
-    def __init__(self, node: str, lost_id: str) -> None:
-        super().__init__(node, lost_id)
-        self.lost_id = lost_id
 
 
 class FirstWrite(Step):

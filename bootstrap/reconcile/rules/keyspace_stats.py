@@ -9,6 +9,7 @@ from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange, common, count
 from valkey_bootstrap.reconcile.rules.client_activity import count_calls
 from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.slot_claims import claim_from_peers
 from valkey_bootstrap.reconcile.rules.views import mode_of, parse_info, parse_nodes
 
 STATS_COMMANDS: tuple[Command, ...] = (
@@ -121,12 +122,8 @@ def _parse_counts(text: str) -> dict[str, str]:
 
 
 def _slots_of_shard(nodes_text: str) -> tuple[SlotRange, ...]:
-    peers = parse_nodes(nodes_text)
-    for own in peers.values():
-        if "myself" in own.flags:
-            primary = peers.get(own.primary or own.id)
-            return primary.slots if primary else ()
-    return ()
+    claim = claim_from_peers(parse_nodes(nodes_text))
+    return claim.slots if claim else ()
 
 
 def primary_stats(keyspace: KeyspaceStats) -> dict[str, NodeStats]:

@@ -38,7 +38,6 @@ from valkey_bootstrap.reconcile.rules.commands import (
     SetSlotOwner,
     Step,
     TakeOver,
-    TakeSlot,
 )
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.open_slots import find_open_slots
@@ -290,7 +289,7 @@ def _assign_unowned_slots(
             yield AddSlots(shard.primary, slots)
 
 
-def _reassign_dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlots | TakeSlot]:
+def _reassign_dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlots | SetSlotOwner]:
     """Yield the steps that give `dropped_slots` an owner again."""
     if len(nodes) < len({node.name for node in (*goal.members, *goal.leaving, *goal.absent)}):
         return
@@ -300,7 +299,7 @@ def _reassign_dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterat
         busy = slots & expand({pair for peer in view.peers.values() for pair in peer.slots})
         if slots - busy:
             yield AddSlots(name, merge(slots - busy), confirm=True)
-        yield from (TakeSlot(name, slot, view.id) for slot in sorted(busy))
+        yield from (SetSlotOwner(name, slot, view.id) for slot in sorted(busy))
 
 
 def _update_imported_slot_owners(nodes: Mapping[str, NodeView]) -> Iterator[SetSlotOwner]:

@@ -132,7 +132,7 @@ def _check_sentinel_peers(sentinel: SentinelView, sentinels: Collection[str]) ->
             yield HealthIssue(sentinel.id, "sentinel", f"has not discovered {name}", name)
         elif peer.faults:
             yield HealthIssue(sentinel.id, "sentinel", f"reports {name} as {','.join(peer.faults)}", name)
-        elif peer.pinged:
+        elif peer.ping_age > 0:
             yield HealthIssue(sentinel.id, "hidden", f"is waiting for a pong from {name}", name)
 
 

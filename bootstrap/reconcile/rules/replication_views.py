@@ -29,15 +29,14 @@ NodeNameResolver = Callable[[Address], str]
 class ServerView(NodeView):
     """What a server without cluster mode reported. As a primary, it serves the keys of all slots."""
 
+    is_member = True
+    has_keys = True
+
     port: int
     follows: str | None = None  # the name of its primary
     copying: bool = False  # whether it is receiving a full sync
     was_replica: bool = False  # whether it continues the replication history of another primary
     priority: int = 100  # `replica-priority`: Sentinels never promote a replica with 0
-
-    @property
-    def is_member(self) -> bool:
-        return True
 
     @property
     def role(self) -> Role:
@@ -62,9 +61,8 @@ class MonitoredInstance:
     run: str  # the `run_id` in its last reply to INFO, "" if there was none yet
     follows: str | None  # for a replica, the name of the primary in that reply
     linked: bool  # for a replica, whether its link was up in that reply
-    pinged: bool  # whether the Sentinel is still waiting for a pong
     refused: bool = False  # whether its last reply to PING was an error, such as NOAUTH
-    ping_age: float = 0.0  # seconds for which it has waited for that pong
+    ping_age: float = 0.0  # seconds for which it has been waiting for a pong, 0 if it is not
     report_age: float = 0.0  # seconds since its last reply to INFO
     down_age: float = 0.0  # seconds for which it has been flagged ``s_down``
 
@@ -72,6 +70,8 @@ class MonitoredInstance:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SentinelView(NodeView):
     """What a Sentinel reported about one monitored primary name."""
+
+    is_member = True
 
     tilt: bool  # whether it is in TILT mode: it distrusts its clock after a stall, and temporarily stops acting
     leader: MonitoredInstance | None = None  # None if it does not know that name
@@ -81,14 +81,6 @@ class SentinelView(NodeView):
     replicas: Mapping[str, MonitoredInstance] = field(default_factory=dict)
     listed_servers: tuple[str, ...] = ()  # the primary and the replicas, once for each address that it knows
     others: Mapping[str, MonitoredInstance] = field(default_factory=dict)  # the other Sentinels
-
-    @property
-    def is_member(self) -> bool:
-        return True
-
-    @property
-    def has_keys(self) -> bool:
-        return False
 
     @property
     def role(self) -> Role:
@@ -183,7 +175,6 @@ def _parse_instance(fields: Mapping[str, object], identify: NodeNameResolver) ->
         run=str(fields.get("runid", "")),
         follows=identify(primary) if primary.port else None,
         linked=fields.get("master-link-status") == "ok",
-        pinged=_int_field(fields, "last-ping-sent") > 0,
         refused=_int_field(fields, "last-ok-ping-reply") - _int_field(fields, "last-ping-reply")
         > _SAME_REPLY_MILLISECONDS,
         ping_age=_int_field(fields, "last-ping-sent") / 1000,

@@ -64,6 +64,8 @@ class NodeView:
     """Everything that one node reported in one round trip. A node in the expected mode gets a subclass."""
 
     cluster_mode: ClassVar[bool] = False
+    is_member: ClassVar[bool] = False  # whether the node runs in the mode that the poll expected
+    has_keys: ClassVar[bool] = False  # whether it is a member that can have keys; a Sentinel cannot
 
     id: str  # "" if it is not in cluster mode
     flavor: Literal["valkey", "redis"]
@@ -90,16 +92,6 @@ class NodeView:
     def server(self) -> str:
         """The software, such as ``valkey 9.1.0``."""
         return f"{self.flavor} {'.'.join(map(str, self.version))}"
-
-    @property
-    def is_member(self) -> bool:
-        """Whether the node runs in the mode that the poll expected."""
-        return self.cluster_mode
-
-    @property
-    def has_keys(self) -> bool:
-        """Whether it is a member that can have keys. A Sentinel cannot."""
-        return self.is_member
 
     @property
     def role(self) -> Role:
@@ -156,6 +148,8 @@ class ClusterView(NodeView):
 
     __slots__ = ()
     cluster_mode = True
+    is_member = True
+    has_keys = True
 
     @property
     def myself(self) -> Peer:

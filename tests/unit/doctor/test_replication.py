@@ -43,9 +43,7 @@ def server(name, follows=None, **fields):
 
 def monitored_instance(name, **changes):
     follows = "a" if name == "b" else None
-    return replace(
-        MonitoredInstance(name, Address("127.0.0.1", PORTS[name]), (), name, follows, True, False), **changes
-    )
+    return replace(MonitoredInstance(name, Address("127.0.0.1", PORTS[name]), (), name, follows, True), **changes)
 
 
 def sentinel(name, **changes):

@@ -81,7 +81,7 @@ def _describe_unconnected(names: Collection[str], views: Views) -> str:
         if name not in sentinels:
             return f"{name} does not respond"
         for peer in sentinels[name].others.values():
-            if peer.name in names and (peer.faults or peer.pinged):
+            if peer.name in names and (peer.faults or peer.ping_age > 0):
                 return f"{name} cannot reach {peer.name} at {peer.address}"
     return ""
 

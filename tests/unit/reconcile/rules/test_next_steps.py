@@ -23,8 +23,8 @@ from valkey_bootstrap.reconcile.rules.commands import (
     Replicate,
     Reset,
     SetEpoch,
+    SetSlotOwner,
     Step,
-    TakeSlot,
 )
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import (
@@ -216,10 +216,10 @@ def test_a_slot_that_only_its_owner_gave_away_goes_to_the_new_one() -> None:
     views = dict(formed().views())
     owner, target = responding_servers(views)["valkey0"], responding_servers(views)["valkey1"]
     views["valkey0"] = with_slots(owner, {owner.id: ((1, 8191),), target.id: ((0, 0), (8192, 16383))})
-    assert next_steps(Goal(PLAN.nodes), views).steps == (TakeSlot("valkey1", 0, target.id),)
+    assert next_steps(Goal(PLAN.nodes), views).steps == (SetSlotOwner("valkey1", 0, target.id),)
     # With two primaries the numbers of nodes that show one or the other say nothing, but the keys do.
     views["valkey2"] = with_slots(views["valkey2"], {owner.id: ((1, 8191),), target.id: ((0, 0), (8192, 16383))})
-    assert next_steps(Goal(PLAN.nodes, holders={0: "valkey1"}), views).steps == (TakeSlot("valkey1", 0, target.id),)
+    assert next_steps(Goal(PLAN.nodes, holders={0: "valkey1"}), views).steps == (SetSlotOwner("valkey1", 0, target.id),)
 
 
 def test_a_slot_without_an_owner_goes_to_the_primary_that_has_its_keys() -> None:

@@ -39,7 +39,7 @@ def replica(name, of="a", link="up", **fields):
 
 
 def monitored_instance(name, follows=None, **changes):
-    usual = MonitoredInstance(name, Address("127.0.0.1", 1), (), f"run of {name}", follows, linked=True, pinged=False)
+    usual = MonitoredInstance(name, Address("127.0.0.1", 1), (), f"run of {name}", follows, linked=True)
     return replace(usual, **changes)
 
 
@@ -167,12 +167,16 @@ def test_ready():
         ),
         (sentinel("s", "t", others={"t": monitored_instance("t", faults=("s_down",))}), "reports t as s_down", False),
         (
-            sentinel("s", "t", others={"t": monitored_instance("t", faults=("disconnected",), pinged=True)}),
+            sentinel("s", "t", others={"t": monitored_instance("t", faults=("disconnected",), ping_age=0.02)}),
             "reports t",
             False,
         ),
         (sentinel("s", "t", others={}), "has not discovered t", False),
-        (sentinel("s", "t", others={"t": monitored_instance("t", pinged=True)}), "is waiting for a pong from t", True),
+        (
+            sentinel("s", "t", others={"t": monitored_instance("t", ping_age=0.02)}),
+            "is waiting for a pong from t",
+            True,
+        ),
     ],
 )
 def test_what_is_not_ready_and_whether_users_call_that_healthy(view, text, healthy):
@@ -200,7 +204,7 @@ def test_sentinels_may_begin_a_failover(change):
 
 @pytest.mark.parametrize(("ping_age", "stable"), [(0.3, True), (4.9, False)])
 def test_a_sentinel_that_has_long_waited_for_a_pong_may_begin_a_failover(ping_age, stable):
-    leader = monitored_instance("a", pinged=True, ping_age=ping_age)
+    leader = monitored_instance("a", ping_age=ping_age)
     waiting = sentinel("s", "t", leader=leader, options={"down-after-milliseconds": "5000"})
     assert are_sentinels_stable("a", {**READY, "s": waiting}, ["s", "t"]) == stable
 
@@ -295,8 +299,8 @@ def test_what_the_info_of_a_server_means(info, field, usual, changed):
         ("master-host ? master-port 0", "follows", None),
         ("master-link-status ok", "linked", True),
         ("master-link-status err", "linked", False),
-        ("last-ping-sent 0", "pinged", False),
-        ("last-ping-sent 20", "pinged", True),
+        ("last-ping-sent 0", "ping_age", 0),
+        ("last-ping-sent 20", "ping_age", 0.02),
     ],
 )
 def test_what_the_report_of_a_sentinel_means(reply, field, value):
