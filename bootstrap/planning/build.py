@@ -4,45 +4,35 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 from valkey_bootstrap.planning import slots as slot_math
 from valkey_bootstrap.planning.addressing import LOOPBACK, NodeAddresses, ports_used
-from valkey_bootstrap.planning.announce_strategy import (
-    announcement_notes,
-    announcement_warnings,
-    choose_announcement,
-    open_gateway_warnings,
-)
 from valkey_bootstrap.planning.build_common import (
     bind_warnings,
     check_initial_settings,
-    container_reachability,
     domain_for_index,
+    draft_plan,
+    locate_node,
     open_bus_warnings,
-    plan_container,
     plan_resources,
-    process_addresses,
-    require_password_for_bind,
     setting_warnings,
     with_default_announce_host,
 )
 from valkey_bootstrap.planning.build_replication import build_replication_plan
 from valkey_bootstrap.planning.failure_domains import (
     FailureDomain,
-    ShardDomains,
     describe_placement,
     outages_to_warn_about,
+    shard_domains,
 )
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_requirements
 from valkey_bootstrap.planning.members import assign_slots_and_replicas, check_members, new_node, with_epochs
 from valkey_bootstrap.planning.placement import explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
-from valkey_bootstrap.planning.ports import PortBlock, choose_block
+from valkey_bootstrap.planning.ports import choose_block
 from valkey_bootstrap.planning.server_config import keeps_bus_on_loopback, server_modules, server_settings
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
-from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.text import plural
 
@@ -70,39 +60,18 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         spec.check()
         spec = with_default_announce_host(spec)
         risks = check_initial_settings(spec)
+        draft = _with_initial_choices(draft_plan(spec, site, None), site)
     else:
         # Only a new cluster needs a contiguous port block for all nodes: an existing one keeps its ports.
         replace(spec, base_port=None).check()
         risks = ()
-    spec = replace(spec, replicas=spec.replicas_each)
-    choices, notes, warnings, port_blocks = _make_choices(spec, site, retained)
-    members = _plan_nodes(spec, site, choices)
+        draft = draft_plan(spec, site, retained)
+    members = _plan_nodes(draft, site)
     check_members(spec.name, members)
-    nodes = with_epochs([_configure_node(node, spec, site, choices) for node in members])
-    shards = _shard_domains(nodes)
-    serving = _with_slots(shards, nodes)
-    return Plan(
-        spec=spec,
-        server=site.server,
-        runtime=site.runtime,
-        nodes=nodes,
-        creations=plan_resources(spec, choices.network, nodes),
-        arithmetic=_describe_node_counts(shards),
-        placement=describe_placement(serving),
-        warnings=(
-            *_failover_warning(shards, spec.replicas_each, existing=spec.name if retained else ""),
-            *_outage_warnings(serving),
-            *setting_warnings(spec, site),
-            *risks,
-            *warnings,
-        ),
-        notes=notes,
-        assumptions=site.assumptions,
-        network=choices.network,
-        announcement=choices.announcement,
-        base_port=choices.base_port,
-        port_blocks=port_blocks,
-    )
+    nodes = with_epochs([_configure_node(node, draft, site) for node in members])
+    warnings = (*setting_warnings(spec, site), *risks, *draft.warnings)
+    plan = replace(draft, nodes=nodes, creations=plan_resources(spec, draft.network, nodes), warnings=warnings)
+    return _with_shard_summary(plan, exists=retained is not None)
 
 
 def build_external_plan(
@@ -130,77 +99,33 @@ def build_external_plan(
         for index, (addresses, domain) in enumerate(ordered)
     ]
     nodes = with_epochs(assign_slots_and_replicas(unassigned, placement))
-    shards = _shard_domains(nodes)
-    plan = Plan(
-        spec=spec,
-        server=server,
-        runtime="none",
-        nodes=nodes,
-        creations=(),
-        arithmetic=_describe_node_counts(shards),
-        placement=describe_placement(shards),
-        warnings=(*_failover_warning(shards, spec.replicas_each, external=True), *_outage_warnings(shards)),
-    )
-    return _with_python_warnings(plan)
+    plan = Plan(spec, server, runtime="none", nodes=nodes, creations=(), arithmetic="", placement=())
+    return _with_python_warnings(_with_shard_summary(plan))
 
 
-class _ClusterChoices(NamedTuple):
-    """The cluster-wide choices, with notes and warnings about them."""
-
-    retained: RetainedChoices
-    notes: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
-    port_blocks: tuple[PortBlock, ...] = ()
-
-
-def _make_choices(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> _ClusterChoices:
-    """Return the cluster-wide choices. An existing cluster retains its earlier ones."""
-    if retained is None:
-        return _make_initial_choices(spec, site)
-    if site.engine is None:
-        return _ClusterChoices(retained)
-    announcement = retained.announcement or choose_announcement(spec, site)
-    network = retained.network or choose_network(
-        spec.name, spec.nodes, site.engine.taken_subnets, networks=site.engine.networks
-    )
-    notes = announcement_notes(announcement, spec, site.engine)
-    warnings = open_gateway_warnings(announcement, spec, site.engine)
-    return _ClusterChoices(replace(retained, announcement=announcement, network=network), notes, warnings)
-
-
-def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
-    announcement = None
-    network = None
-    notes: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
-    if site.engine is not None:
-        announcement = choose_announcement(spec, site)
-        network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets, networks=site.engine.networks)
-        notes = announcement_notes(announcement, spec, site.engine)
-        warnings = announcement_warnings(announcement, spec, site.engine)
-    else:
-        require_password_for_bind(spec)
+def _with_initial_choices(draft: Plan, site: Site) -> Plan:
+    """Add the ports of a new cluster, and the messages that are only shown at its creation."""
+    spec = draft.spec
+    notes = draft.notes
     if keeps_bus_on_loopback(spec):
         notes = (f"the bus ports stay on {LOOPBACK}, so servers on other machines cannot join",)
-    warnings += open_bus_warnings(spec)
+    warnings = (*draft.warnings, *open_bus_warnings(spec), *bind_warnings(spec), *_module_warnings(spec, site.server))
 
-    block = choose_block(spec, site, ports_used(announcement, publish=spec.publish))
+    block = choose_block(spec, site, ports_used(draft.announcement, publish=spec.publish))
     if block.note:
         notes = (block.note, *notes)
     if block.warning:
         warnings = (block.warning, *warnings)
-    warnings += bind_warnings(spec)
-    warnings += _module_warnings(spec, site.server)
-    return _ClusterChoices(RetainedChoices(block.base, announcement, network), notes, warnings, (block,))
+    return replace(draft, base_port=block.base, port_blocks=(block,), notes=notes, warnings=warnings)
 
 
-def _plan_nodes(spec: ClusterSpec, site: Site, choices: RetainedChoices) -> list[PlannedNode]:
-    nodes = list(choices.nodes)
-    if len(nodes) < spec.nodes:
+def _plan_nodes(draft: Plan, site: Site) -> list[PlannedNode]:
+    nodes = list(draft.nodes)
+    if len(nodes) < draft.spec.nodes:
         # Either the cluster is new, or some nodes were pruned away together with their records. Nodes without a record
         # are planned as in a new cluster.
         known = {node.index for node in nodes}
-        nodes += [node for node in _plan_new_nodes(spec, site, choices.base_port) if node.index not in known]
+        nodes += [node for node in _plan_new_nodes(draft.spec, site, draft.base_port) if node.index not in known]
     nodes = [replace(node, slots=slot_math.union(node.slots)) for node in nodes]
     return sorted(nodes, key=lambda node: node.index)
 
@@ -214,37 +139,32 @@ def _plan_new_nodes(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNo
     return assign_slots_and_replicas(nodes, placement)
 
 
-def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, choices: RetainedChoices) -> PlannedNode:
-    modules = server_modules(spec, site.server)
-    if choices.announcement is None or choices.network is None:
-        node = replace(node, addresses=process_addresses(node, spec), modules=modules, container=None)
-        return replace(node, settings=server_settings(spec, site.server, node))
-    reachability = container_reachability(node, spec, site, choices.announcement, choices.network)
-    container = plan_container(node, spec, site, choices.announcement, choices.network, reachability)
-    node = replace(node, addresses=reachability.addresses, modules=modules, container=container)
-    return replace(node, settings=server_settings(spec, site.server, node, reachability))
+def _configure_node(node: PlannedNode, draft: Plan, site: Site) -> PlannedNode:
+    node, reachability = locate_node(node, draft, site)
+    settings = server_settings(draft.spec, site.server, node, reachability)
+    return replace(node, settings=settings, modules=server_modules(draft.spec, site.server))
 
 
-def _shard_domains(nodes: Sequence[PlannedNode]) -> ShardDomains:
-    """Return the failure domains of each shard's nodes, the primary's first."""
-    shards = {node.name: [FailureDomain(node.host, node.zone)] for node in nodes if node.primary is None}
-    for node in nodes:
-        if node.primary is not None:
-            shards[node.primary].append(FailureDomain(node.host, node.zone))
-    return list(shards.values())
+def _with_shard_summary(plan: Plan, *, exists: bool = False) -> Plan:
+    """Add the node counts, and what the loss of a primary, a host or a zone would do."""
+    layout = plan.layout
+    replicas = [len(shard.replicas) for shard in layout.shards]
+    # Shards without slots have no keys to lose, and no vote in a failover.
+    serving = shard_domains(layout, {node.name: FailureDomain(node.host, node.zone) for node in plan.nodes})
+    outages = [outage.as_warning() for outage in outages_to_warn_about(serving)]
+    return replace(
+        plan,
+        arithmetic=_describe_node_counts(replicas),
+        placement=describe_placement(serving),
+        warnings=(*_failover_warning(plan, replicas, exists=exists), *outages, *plan.warnings),
+    )
 
 
-def _with_slots(shards: ShardDomains, nodes: Sequence[PlannedNode]) -> ShardDomains:
-    """Return the shards that have slots. The others have no keys to lose, and no vote in a failover."""
-    primaries = [node for node in nodes if node.primary is None]
-    return [shard for shard, primary in zip(shards, primaries, strict=True) if primary.slots]
-
-
-def _describe_node_counts(shards: ShardDomains) -> str:
+def _describe_node_counts(replicas: Sequence[int]) -> str:
     """Return a summary such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
-    nodes = sum(map(len, shards))
-    primaries = len(shards)
-    regular = primaries * (min(map(len, shards)) - 1)
+    primaries = len(replicas)
+    nodes = primaries + sum(replicas)
+    regular = primaries * min(replicas)
     extra = nodes - primaries - regular
     parts = [plural(primaries, "primary", "primaries")]
     if regular:
@@ -264,24 +184,17 @@ def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     )
 
 
-def _outage_warnings(shards: ShardDomains) -> list[str]:
-    return [outage.as_warning() for outage in outages_to_warn_about(shards)]
-
-
-def _failover_warning(
-    shards: ShardDomains, requested_replicas: int, *, existing: str = "", external: bool = False
-) -> tuple[str, ...]:
-    """Return a warning if there are too few primaries for automatic failover. `existing` names a cluster to scale."""
-    if len(shards) >= FAILOVER_PRIMARIES:
+def _failover_warning(plan: Plan, replicas: Sequence[int], *, exists: bool) -> tuple[str, ...]:
+    """Return a warning if there are too few primaries for automatic failover, given each primary's replica count."""
+    if len(replicas) >= FAILOVER_PRIMARIES:
         return ()
-    replicas = [len(shard) - 1 for shard in shards]
-    nodes, replicas_each = failover_requirements(replicas, requested_replicas)
+    nodes, replicas_each = failover_requirements(replicas, plan.spec.replicas_each)
     needed = "3 primaries"
     if not all(replicas):
         needed += " with replicas"
     remedy = f"use --nodes {nodes} --replicas {replicas_each}"
-    if external:
+    if plan.runtime == "none":
         remedy = f"use {nodes} servers and --replicas {replicas_each}"
-    elif existing:
-        remedy = f"use `valkey-bootstrap scale {existing} --nodes {nodes} --replicas {replicas_each}`"
+    elif exists:
+        remedy = f"use `valkey-bootstrap scale {plan.name} --nodes {nodes} --replicas {replicas_each}`"
     return (f"no automatic failover: that needs {needed} ({remedy})",)

@@ -10,17 +10,21 @@ from valkey_bootstrap.planning.addressing import (
     ALL_INTERFACES,
     LOOPBACK,
     Address,
-    Announcement,
-    NodeAddresses,
     Reachability,
     apply_strategy,
     local_addresses,
 )
-from valkey_bootstrap.planning.announce_strategy import require_password
+from valkey_bootstrap.planning.announce_strategy import (
+    announcement_notes,
+    announcement_warnings,
+    choose_announcement,
+    open_gateway_warnings,
+    require_password,
+)
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
-from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
+from valkey_bootstrap.planning.plan import Container, Plan, PlannedNode, PlannedResource, RetainedChoices
 from valkey_bootstrap.planning.port_exposure import blocks_routed_access
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
 from valkey_bootstrap.planning.server_config import (
@@ -34,10 +38,43 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.spec_fields import node_name
-from valkey_bootstrap.planning.subnets import Network
+from valkey_bootstrap.planning.subnets import Network, choose_network
 
-INFRA_INDEX = 0
+_INFRA_INDEX = 0
 """An infra container has the fixed address of the node with this index."""
+
+
+def draft_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> Plan:
+    """Return a plan with its network and announcement, to be completed by its mode. It has only the recorded nodes."""
+    choices = retained or RetainedChoices(base_port=0)
+    announcement = choices.announcement
+    network = choices.network
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    if engine := site.engine:
+        announcement = announcement or choose_announcement(spec, site)
+        containers = spec.nodes + spec.sentinel_count
+        network = network or choose_network(spec.name, containers, engine.taken_subnets, networks=engine.networks)
+        notes = announcement_notes(announcement, spec, engine)
+        find_warnings = open_gateway_warnings if retained else announcement_warnings
+        warnings = find_warnings(announcement, spec, engine)
+    elif retained is None and binds_beyond_loopback(spec):
+        require_password(spec, "all networks" if spec.bind == ALL_INTERFACES else f"the network of {spec.bind}")
+    return Plan(
+        spec=replace(spec, replicas=spec.replicas_each),
+        server=site.server,
+        runtime=site.runtime,
+        nodes=choices.nodes,
+        creations=(),
+        arithmetic="",
+        placement=(),
+        warnings=warnings,
+        notes=notes,
+        assumptions=site.assumptions,
+        network=network,
+        announcement=announcement,
+        base_port=choices.base_port,
+    )
 
 
 def domain_for_index(spec: ClusterSpec, site: Site, index: int) -> FailureDomain:
@@ -111,12 +148,6 @@ def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
     return warnings
 
 
-def require_password_for_bind(spec: ClusterSpec) -> None:
-    """Raise `UsageError` as `require_password` does, if other machines can reach local processes."""
-    if binds_beyond_loopback(spec):
-        require_password(spec, "all networks" if spec.bind == ALL_INTERFACES else f"the network of {spec.bind}")
-
-
 def open_bus_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     if not (spec.insecure and keeps_bus_on_loopback(replace(spec, insecure=False))):
         return ()
@@ -147,40 +178,31 @@ def bind_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     return (f"{problem} (for them, create it with {host})",)
 
 
-def process_addresses(node: PlannedNode, spec: ClusterSpec) -> NodeAddresses:
-    announced = node.addresses.announced
-    if announced is None and spec.announce_host is not None:
-        announced = Address(spec.announce_host, node.port)
-    return local_addresses(node.port, announced)
+def locate_node(node: PlannedNode, draft: Plan, site: Site) -> tuple[PlannedNode, Reachability | None]:
+    """Return the node with its addresses and its container, and how that is reached: None for a local process."""
+    spec, announcement, network = draft.spec, draft.announcement, draft.network
+    if announcement is None or network is None:
+        announced = node.addresses.announced
+        if announced is None and spec.announce_host is not None:
+            announced = Address(spec.announce_host, node.port)
+        return replace(node, addresses=local_addresses(node.port, announced), container=None), None
 
-
-def container_reachability(
-    node: PlannedNode, spec: ClusterSpec, site: Site, announcement: Announcement, network: Network
-) -> Reachability:
     # When this tool runs in a container, it publishes nothing on 127.0.0.1, where it could not connect. Nodes created
     # that way stay unchanged, even if the cluster is later planned again on the host.
     local = site.engine is not None and site.engine.place != "nested" and node.addresses.host.loopback
-    publish = spec.publish and local
-    ip = network.address(INFRA_INDEX if announcement.shared_namespace else node.index)
-    return apply_strategy(announcement, node.name, node.port, ip, network.gateway, publish=publish, tls=spec.tls)
-
-
-def plan_container(
-    node: PlannedNode,
-    spec: ClusterSpec,
-    site: Site,
-    announcement: Announcement,
-    network: Network,
-    reachability: Reachability,
-) -> Container:
-    return Container(
+    ip = network.address(_INFRA_INDEX if announcement.shared_namespace else node.index)
+    reachability = apply_strategy(
+        announcement, node.name, node.port, ip, network.gateway, publish=spec.publish and local, tls=spec.tls
+    )
+    container = Container(
         image=site.server.path,
         program=site.server.program,
         network=network.name,
-        address=network.address(node.index),
+        address=ip,
         published=reachability.published,
         hosts=reachability.hosts,
         volume="" if spec.ephemeral else f"{node.name}-data",
         memory=memory_bytes(spec.memory) if spec.memory else 0,
         ttl=1 if site.engine and blocks_routed_access(announcement, site.engine, spec.announce) else 0,
     )
+    return replace(node, addresses=reachability.addresses, container=container), reachability

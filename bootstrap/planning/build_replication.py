@@ -6,27 +6,23 @@ A planned server's settings do not include its primary. That is determined at ea
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.addressing import ports_used
-from valkey_bootstrap.planning.announce_strategy import announcement_notes, announcement_warnings, choose_announcement
 from valkey_bootstrap.planning.build_common import (
-    INFRA_INDEX,
     bind_warnings,
     check_initial_settings,
-    container_reachability,
     domain_for_index,
-    plan_container,
+    draft_plan,
+    locate_node,
     plan_resources,
-    process_addresses,
-    require_password_for_bind,
     setting_warnings,
 )
 from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
 from valkey_bootstrap.planning.plan import InfraContainer, Plan, PlannedNode, RetainedChoices
-from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, PortBlock, choose_data_block
+from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_data_block
 from valkey_bootstrap.planning.server_config import (
     CONTAINER_SETTINGS,
     REPLICATION_DEFAULTS,
@@ -39,7 +35,7 @@ from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.planning.spec_fields import sentinel_name
-from valkey_bootstrap.planning.subnets import Network, choose_network, infra_name
+from valkey_bootstrap.planning.subnets import infra_name
 from valkey_bootstrap.text import plural
 
 _SHARED_SETTING_PREFIX = "tls-"
@@ -49,43 +45,24 @@ _SHARED_SETTING_PREFIX = "tls-"
 def build_replication_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> Plan:
     """See `build_plan`."""
     spec.check()
-    spec = replace(spec, replicas=spec.replicas_each)
-    messages = _PlanMessages()
     if retained is None:
         _check_sentinel_options(spec)
-        messages.warnings += check_initial_settings(spec)
-        retained = _make_initial_choices(spec, site, messages)
-    if retained.announcement is not None and site.engine is not None:
-        messages.notes += announcement_notes(retained.announcement, spec, site.engine)
+        risks = check_initial_settings(spec)
+        draft = _with_initial_choices(draft_plan(spec, site, None), site)
+    else:
+        risks = ()
+        draft = draft_plan(spec, site, retained)
 
-    nodes = tuple(_configure_node(node, spec, site, retained) for node in _plan_nodes(spec, site, retained))
-    if retained.announcement and retained.network and retained.announcement.shared_namespace:
-        nodes = tuple(_with_infra_container(nodes, spec.name, retained.network))
-    return Plan(
-        spec=spec,
-        server=site.server,
-        runtime=site.runtime,
+    nodes = tuple(_configure_node(node, draft, site) for node in _plan_nodes(draft, site))
+    if draft.announcement and draft.announcement.shared_namespace:
+        nodes = tuple(_with_infra_container(nodes, spec.name))
+    return replace(
+        draft,
         nodes=nodes,
-        creations=plan_resources(spec, retained.network, nodes),
+        creations=plan_resources(spec, draft.network, nodes),
         arithmetic=_describe_node_counts(spec),
-        placement=(),
-        warnings=(*_failover_warnings(spec), *setting_warnings(spec, site), *messages.warnings),
-        notes=tuple(messages.notes),
-        assumptions=site.assumptions,
-        network=retained.network,
-        announcement=retained.announcement,
-        base_port=retained.base_port,
-        port_blocks=messages.port_blocks,
+        warnings=(*_failover_warnings(spec), *setting_warnings(spec, site), *risks, *draft.warnings),
     )
-
-
-@dataclass(slots=True)
-class _PlanMessages:
-    """The notes and warnings collected while planning, and the port blocks that some of them describe."""
-
-    notes: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    port_blocks: tuple[PortBlock, ...] = ()
 
 
 def _check_sentinel_options(spec: ClusterSpec) -> None:
@@ -95,20 +72,10 @@ def _check_sentinel_options(spec: ClusterSpec) -> None:
         raise SpecError([Problem("sentinel_auth", "Sentinels use the servers' password, but none is set", hint)])
 
 
-def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages) -> RetainedChoices:
-    """Return the choices for a new deployment, including its nodes."""
-    announcement = None
-    network = None
-    if site.engine is None:
-        require_password_for_bind(spec)
-        messages.warnings += bind_warnings(spec)
-    else:
-        announcement = choose_announcement(spec, site)
-        network = choose_network(
-            spec.name, spec.nodes + spec.sentinel_count, site.engine.taken_subnets, networks=site.engine.networks
-        )
-        messages.warnings += announcement_warnings(announcement, spec, site.engine)
-    if ports_used(announcement, publish=spec.publish) == "none":
+def _with_initial_choices(draft: Plan, site: Site) -> Plan:
+    """Add the ports and the nodes of a new deployment."""
+    spec = draft.spec
+    if ports_used(draft.announcement, publish=spec.publish) == "none":
         site = replace(site, taken_ports={}, reserved_ports={})
 
     holder = f'"{spec.name}" itself'
@@ -121,18 +88,21 @@ def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages
         if requested is None and spec.base_port == "auto":
             requested = "auto"
         blocks.append(choose_data_block(requested, spec.sentinel_count, DEFAULT_SENTINEL_PORT, site, "--sentinel-port"))
-    messages.port_blocks = tuple(blocks)
-    messages.notes += [block.note for block in blocks if block.note]
-    messages.warnings += [block.warning for block in blocks if block.warning]
-    nodes = (*_new_servers(spec, site, servers.base), *_new_sentinels(spec, site, blocks[-1].base))
-    return RetainedChoices(servers.base, announcement, network, nodes)
+    return replace(
+        draft,
+        nodes=(*_new_servers(spec, site, servers.base), *_new_sentinels(spec, site, blocks[-1].base)),
+        base_port=servers.base,
+        port_blocks=tuple(blocks),
+        notes=(*(block.note for block in blocks if block.note), *draft.notes),
+        warnings=(*bind_warnings(spec), *draft.warnings, *(block.warning for block in blocks if block.warning)),
+    )
 
 
 def _with_reserved_ports(site: Site, ports: Iterable[int], holder: str) -> Site:
     return replace(site, reserved_ports={**dict.fromkeys(ports, holder), **site.reserved_ports})
 
 
-def _with_infra_container(nodes: Sequence[PlannedNode], name: str, network: Network) -> Iterator[PlannedNode]:
+def _with_infra_container(nodes: Sequence[PlannedNode], name: str) -> Iterator[PlannedNode]:
     """Yield the nodes, with their containers in one network namespace."""
     infra = InfraContainer(
         name=infra_name(name),
@@ -141,7 +111,7 @@ def _with_infra_container(nodes: Sequence[PlannedNode], name: str, network: Netw
     )
     for node in nodes:
         assert node.container is not None, "a network is planned only for containers"
-        yield replace(node, container=replace(node.container, address=network.address(INFRA_INDEX), infra=infra))
+        yield replace(node, container=replace(node.container, infra=infra))
 
 
 def _new_servers(spec: ClusterSpec, site: Site, first_port: int) -> list[PlannedNode]:
@@ -160,30 +130,29 @@ def _new_sentinels(spec: ClusterSpec, site: Site, first_port: int) -> list[Plann
     return nodes
 
 
-def _plan_nodes(spec: ClusterSpec, site: Site, retained: RetainedChoices) -> list[PlannedNode]:
+def _plan_nodes(draft: Plan, site: Site) -> list[PlannedNode]:
     """Return the recorded nodes. Nodes whose records were pruned with their containers are planned as at creation."""
-    first_ports = [node.port - (node.index - spec.nodes) for node in retained.nodes if node.sentinel]
+    spec = draft.spec
+    first_ports = [node.port - (node.index - spec.nodes) for node in draft.sentinels]
     if isinstance(spec.sentinel_port, int):
         first_ports.append(spec.sentinel_port)
     first_sentinel_port = next(iter(first_ports), DEFAULT_SENTINEL_PORT)
-    planned = (*_new_servers(spec, site, retained.base_port), *_new_sentinels(spec, site, first_sentinel_port))
-    recorded = {node.index: node for node in retained.nodes}
+    planned = (*_new_servers(spec, site, draft.base_port), *_new_sentinels(spec, site, first_sentinel_port))
+    recorded = {node.index: node for node in draft.nodes}
     return [recorded.get(node.index, node) for node in planned]
 
 
-def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, retained: RetainedChoices) -> PlannedNode:
-    container = None
-    if retained.announcement is None or retained.network is None:
-        addresses = process_addresses(node, spec)
+def _configure_node(node: PlannedNode, draft: Plan, site: Site) -> PlannedNode:
+    spec = draft.spec
+    node, _ = locate_node(node, draft, site)
+    container = node.container
+    if container is None:
         settings = process_settings(spec, node)
     else:
-        reachability = container_reachability(node, spec, site, retained.announcement, retained.network)
-        without_bus = tuple(address for address in reachability.published if address.port == node.port)
-        reachability = replace(reachability, published=without_bus)
-        container = plan_container(node, spec, site, retained.announcement, retained.network, reachability)
-        addresses = reachability.addresses
+        without_bus = tuple(address for address in container.published if address.port == node.port)
+        container = replace(container, published=without_bus)
         settings = {**CONTAINER_SETTINGS}
-    node = replace(node, addresses=replace(addresses, bus_port=0), container=container)
+    node = replace(node, addresses=replace(node.addresses, bus_port=0), container=container)
 
     settings |= port_settings(node.port, tls=spec.tls)
     settings.pop("tls-cluster", None)

@@ -11,7 +11,7 @@ import pytest
 from valkey_bootstrap.errors import Conflict, PortTaken
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY, Address, Announcement, Strategy
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.plan import Container, Plan, RetainedChoices, SymbolValues, fill_symbols
+from valkey_bootstrap.planning.plan import Container, Plan, RetainedChoices, fill_symbols
 from valkey_bootstrap.planning.ports import block_ports
 from valkey_bootstrap.planning.server_config import render_config
 from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
@@ -229,7 +229,7 @@ def named(**asked: Any) -> Plan:
 def test_the_host_gateway_is_filled_in_where_nodes_meet_and_where_ports_are_published() -> None:
     before = named()
     assert {node.addresses.meet.host for node in before.nodes} == {HOST_GATEWAY}
-    bound = fill_symbols(before, SymbolValues({"host_gateway": "172.17.0.1"}))
+    bound = fill_symbols(before, {"host_gateway": "172.17.0.1"})
     for index, node in enumerate(bound.nodes):
         port = 6379 + index
         assert node.addresses.meet == Address("172.17.0.1", port)
@@ -254,17 +254,17 @@ def test_the_host_gateway_is_filled_in_where_nodes_meet_and_where_ports_are_publ
 def test_only_plans_with_a_host_name_have_symbols(announce: Strategy) -> None:
     planned = plan(announce=announce)
     assert "${" not in text(planned)
-    assert fill_symbols(planned, SymbolValues({})) == planned
+    assert fill_symbols(planned, {}) == planned
 
 
 def test_a_fact_that_is_missing_is_an_error() -> None:
     with pytest.raises(KeyError, match="host_gateway"):
-        fill_symbols(named(), SymbolValues({}))
+        fill_symbols(named(), {})
 
 
 def test_symbols_in_the_users_settings_are_not_filled_in() -> None:
     wild = {"cluster-node-timeout": "${host_gateway}", "appendfilename": "${folder}", "save": "${nonsense} $x ${"}
-    bound = fill_symbols(named(settings=wild), SymbolValues({"host_gateway": "172.17.0.1"}))
+    bound = fill_symbols(named(settings=wild), {"host_gateway": "172.17.0.1"})
     for node in bound.nodes:
         assert {key: node.setting(key) for key in wild} == wild
         assert b'save "${nonsense} $x ${"' in render_config(node)
@@ -312,7 +312,17 @@ def test_bus_ports_that_are_not_published_cannot_be_taken() -> None:
 def test_a_port_is_published_once_where_a_name_resolves_to_the_host_gateway() -> None:
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
     nested = replace(site(), engine=engine, names={"host.lan": ResolvedAddress("172.17.0.1", "elsewhere")})
-    filled = fill_symbols(plan(nested, announce_host="host.lan"), SymbolValues({"host_gateway": "172.17.0.1"}))
+    filled = fill_symbols(plan(nested, announce_host="host.lan"), {"host_gateway": "172.17.0.1"})
     (node, *_) = filled.nodes
     assert node.container is not None
     assert [str(each) for each in node.container.published] == ["172.17.0.1:6379", "172.17.0.1:16379"]
+
+
+@pytest.mark.parametrize("mode", ["cluster", "standalone", "sentinel"])
+def test_an_engine_upgrade_that_opens_the_gateway_causes_a_warning(mode: str) -> None:
+    old = plan(mode=mode, announce="gateway")
+    retained = RetainedChoices(old.base_port, old.announcement, old.network, old.nodes)
+    upgraded = replace(site(), engine=Engine("local", "29.0.0"))
+    assert build_plan(old.spec, site(), retained=retained).warnings == ()
+    (warning,) = build_plan(old.spec, upgraded, retained=retained).warnings
+    assert "open to your network segment without a password" in warning
