@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from valkey_bootstrap.cli.style import format_table
 from valkey_bootstrap.exports.client_access import client_address
+from valkey_bootstrap.exports.environment import entry_nodes
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.modes import entry_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_config import (
     CA_FILE,

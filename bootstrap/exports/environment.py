@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from valkey_bootstrap.planning.addressing import NodeAddresses
-from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
+from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.urls import format_url
 
@@ -35,6 +35,11 @@ class AddressedNode(Protocol):
 
     @property
     def sentinel(self) -> bool: ...
+
+
+def entry_nodes(nodes: Sequence[AddressedNode]) -> Sequence[AddressedNode]:
+    """Return the nodes that clients connect to first: the Sentinels, or all nodes if there are none."""
+    return [node for node in nodes if node.sentinel] or nodes
 
 
 def client_env_vars(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple
 
 from valkey_bootstrap.exports.client_access import (
     CONNECT_TIMEOUT_SECONDS,
@@ -32,34 +31,29 @@ _IOREDIS_RECONNECT = (
     "});",
 )
 
+_NODE_REDIS_FACTORIES = {"cluster": "createCluster", "standalone": "createClient", "sentinel": "createSentinel"}
+
 _path_expr = partial(path_expression, read_variable="process.env.{}")
-
-
-class _ClientSetup(NamedTuple):
-    """The name that a snippet imports from its library, and the statements that create `client` with it."""
-
-    imported: str
-    lines: list[str]
 
 
 def render_node_redis(access: ClientAccess) -> list[str]:
     """Return a snippet for node-redis, whose package is called redis."""
-    renderers = {"cluster": _node_redis_cluster, "standalone": _node_redis_standalone, "sentinel": _node_redis_sentinel}
-    client = renderers[access.discovery.mode](access)
+    options = {"cluster": _node_redis_cluster, "standalone": _node_redis_standalone, "sentinel": _node_redis_sentinel}
+    factory = _NODE_REDIS_FACTORIES[access.discovery.mode]
     return [
         *_preamble(access),
-        f'const {{ {client.imported} }} = require("redis");',
+        f'const {{ {factory} }} = require("redis");',
         "",
-        *client.lines,
+        *_client_declaration(factory, options[access.discovery.mode](access)),
         "// Without a listener, a lost connection crashes the process.",
         'client.on("error", (error) => console.error(error.message ?? error));',
         *_main_function(setup=["await client.connect();"], teardown="client.isOpen && client.destroy()"),
     ]
 
 
-def _node_redis_cluster(access: ClientAccess) -> _ClientSetup:
+def _node_redis_cluster(access: ClientAccess) -> list[str]:
     nodes = [f"{{ socket: {_host_and_port(address)} }}," for address in access.addresses]
-    options = [
+    return [
         *_array("rootNodes", nodes),
         "// Reload the slots as soon as a node is lost, instead of after five seconds.",
         "topologyRefreshOnReconnectionAttemptStrategy: 100,",
@@ -67,15 +61,14 @@ def _node_redis_cluster(access: ClientAccess) -> _ClientSetup:
         *_object("defaults", _node_redis_failover_options(access)),
         *_object("nodeAddressMap", _address_map(access)),
     ]
-    return _ClientSetup("createCluster", _client_declaration("createCluster", options))
 
 
-def _node_redis_standalone(access: ClientAccess) -> _ClientSetup:
+def _node_redis_standalone(access: ClientAccess) -> list[str]:
     socket = _node_redis_socket(access, *_address_members(access.addresses[0]))
-    return _ClientSetup("createClient", _client_declaration("createClient", [*socket, *_auth_options(access)]))
+    return [*socket, *_auth_options(access)]
 
 
-def _node_redis_sentinel(access: ClientAccess) -> _ClientSetup:
+def _node_redis_sentinel(access: ClientAccess) -> list[str]:
     sentinel_options = [
         "// Skip a dead or frozen Sentinel. The pings keep idle connections from timing out.",
         *_node_redis_socket(access, _CONNECT_TIMEOUT, "socketTimeout: 2000"),
@@ -83,14 +76,13 @@ def _node_redis_sentinel(access: ClientAccess) -> _ClientSetup:
     ]
     if access.discovery.sentinel_auth:
         sentinel_options.append(f"password: {_password_expr(access)},")
-    options = [
+    return [
         f"name: {string_literal(access.discovery.primary_name)},",
         *_array("sentinelRootNodes", [f"{_host_and_port(address)}," for address in access.addresses]),
         *_object("sentinelClientOptions", sentinel_options),
         *_object("nodeClientOptions", _node_redis_failover_options(access)),
         *_object("nodeAddressMap", _address_map(access)),
     ]
-    return _ClientSetup("createSentinel", _client_declaration("createSentinel", options))
 
 
 def _node_redis_failover_options(access: ClientAccess) -> list[str]:
@@ -109,18 +101,18 @@ def _node_redis_socket(access: ClientAccess, *properties: str) -> list[str]:
 def render_ioredis(module: str, access: ClientAccess) -> list[str]:
     """Return a snippet for ioredis or iovalkey. Both libraries have the same interface."""
     renderers = {"cluster": _ioredis_cluster, "standalone": _ioredis_standalone, "sentinel": _ioredis_sentinel}
-    client = renderers[access.discovery.mode](access)
+    client_class = "Cluster" if access.discovery.cluster_mode else "Redis"
     return [
         *_preamble(access),
-        f"const {{ {client.imported} }} = require({string_literal(module)});",
+        f"const {{ {client_class} }} = require({string_literal(module)});",
         "",
-        *client.lines,
+        *renderers[access.discovery.mode](access),
         *_main_function(setup=[], teardown="client.disconnect()"),
     ]
 
 
-def _ioredis_cluster(access: ClientAccess) -> _ClientSetup:
-    lines = [f"const nodes = [{', '.join(map(_host_and_port, access.addresses))}];"]
+def _ioredis_cluster(access: ClientAccess) -> list[str]:
+    nodes = f"const nodes = [{', '.join(map(_host_and_port, access.addresses))}];"
     connection = [*_IOREDIS_CONNECT_TIMEOUT, *_auth_options(access), *_ioredis_tls(access)]
     options = [
         "// Reload the slots regularly, because a frozen primary causes no error.",
@@ -128,18 +120,15 @@ def _ioredis_cluster(access: ClientAccess) -> _ClientSetup:
         *_object("redisOptions", connection),
         *_object("natMap", _address_map(access)),
     ]
-    lines += ["const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
-    return _ClientSetup("Cluster", lines)
+    return [nodes, "const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
 
 
-def _ioredis_standalone(access: ClientAccess) -> _ClientSetup:
+def _ioredis_standalone(access: ClientAccess) -> list[str]:
     options = [f"{member}," for member in _address_members(access.addresses[0])]
-    return _ClientSetup(
-        "Redis", _client_declaration("new Redis", [*options, *_auth_options(access), *_ioredis_tls(access)])
-    )
+    return _client_declaration("new Redis", [*options, *_auth_options(access), *_ioredis_tls(access)])
 
 
-def _ioredis_sentinel(access: ClientAccess) -> _ClientSetup:
+def _ioredis_sentinel(access: ClientAccess) -> list[str]:
     options = [
         f"name: {string_literal(access.discovery.primary_name)},",
         *_array("sentinels", [f"{_host_and_port(address)}," for address in access.addresses]),
@@ -155,7 +144,7 @@ def _ioredis_sentinel(access: ClientAccess) -> _ClientSetup:
     if access.credentials.tls:
         options += [*_ioredis_tls(access), *_ioredis_tls(access, "sentinelTLS"), "enableTLSForSentinelMode: true,"]
     options += _object("natMap", _address_map(access))
-    return _ClientSetup("Redis", [*_client_declaration("new Redis", options), *_IOREDIS_RECONNECT])
+    return [*_client_declaration("new Redis", options), *_IOREDIS_RECONNECT]
 
 
 def _ioredis_tls(access: ClientAccess, option: str = "tls") -> list[str]:

@@ -11,9 +11,9 @@ The last two are the *replication* modes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal
 
 Mode = Literal["cluster", "standalone", "sentinel"]
 ReplicationMode = Literal["standalone", "sentinel"]
@@ -113,18 +113,3 @@ class ModeInfo:
 def majority(sentinels: int) -> int:
     """Return how many Sentinels must vote for the one that performs a failover."""
     return sentinels // 2 + 1
-
-
-class _AnyNode(Protocol):
-    """A node, planned or running."""
-
-    @property
-    def sentinel(self) -> bool: ...
-
-
-N = TypeVar("N", bound=_AnyNode)
-
-
-def entry_nodes(nodes: Sequence[N]) -> Sequence[N]:
-    """Return the nodes that clients connect to first: the Sentinels, or all nodes if there are none."""
-    return [node for node in nodes if node.sentinel] or nodes
