@@ -125,5 +125,5 @@ def _enables_tls(directives: Sequence[Directive]) -> bool:
 
 
 def _quote_module_arg(arg: str) -> str:
-    """Quote only what `split_module_args` would misread, so that the text still matches that in existing records."""
+    """Quote only what `shlex.split` would misread, so that the text still matches that in existing records."""
     return arg if re.fullmatch(r"""[^\s'"\\]+""", arg) else shlex.quote(arg)

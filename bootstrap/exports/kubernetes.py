@@ -18,7 +18,7 @@ from jinja2 import Environment, StrictUndefined
 
 from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.exports.text import string_literal, yaml_scalar
-from valkey_bootstrap.planning.field_values import memory_bytes, split_module_args
+from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, client_auth, config_lines
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
@@ -128,7 +128,7 @@ def _config_lines(spec: ClusterSpec) -> Iterator[str]:
     for line in config_lines(settings.items()):
         yield _config_line(*line)
     for module in spec.modules:
-        yield _config_line("loadmodule", *split_module_args(module))
+        yield _config_line("loadmodule", *shlex.split(module))
 
 
 def _config_line(*args: str) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from typing import NamedTuple
 
 from valkey_bootstrap.planning.modes import Mode
@@ -59,14 +58,6 @@ def format_set_flags(settings: Mapping[str, str]) -> str:
     return " ".join(f"--set {key}={value}" for key, value in settings.items())
 
 
-class RiskKind(Enum):
-    """What a setting puts at risk."""
-
-    KEYS = "keys"
-    ACCESS = "the way in"
-    DISK = "what is on disk"
-
-
 @dataclass(frozen=True, slots=True)
 class Risk:
     """The risk that a setting's value poses.
@@ -76,12 +67,14 @@ class Risk:
         fatal: whether the value would immediately delete all keys, or lock this tool out.
         suggested: the values that the user probably intended.
         advice: any other remedy.
+        locks_out: whether a fatal value would lock this tool out, rather than delete keys.
     """
 
     message: str
     fatal: bool = False
     suggested: Mapping[str, str] = field(default_factory=dict)
     advice: str = ""
+    locks_out: bool = False
 
     def hint(self, formatter: SettingsFormatter) -> str:
         """Return the suggested remedy, "" if there is none."""
@@ -294,6 +287,7 @@ def _check_maxclients(change: ConfigChange) -> Risk | None:
         f"maxclients {limit} would lock this tool out: {reason}",
         fatal=True,
         suggested={"maxclients": str(max(limit + internal_total, used) + _OWN_CONNECTIONS)},
+        locks_out=True,
     )
 
 
@@ -384,45 +378,42 @@ class RiskRule(NamedTuple):
     """A check, the settings that trigger it, and the modes in which it applies."""
 
     settings: tuple[str, ...]
-    kind: RiskKind
     check: RiskCheck
     modes: tuple[Mode, ...] = (*CLUSTER, *NON_CLUSTER)
 
 
-KEYS, ACCESS, DISK = RiskKind
-
 # fmt: off
 RISK_RULES = (
-    RiskRule(("maxmemory", "maxmemory-policy"), KEYS, _check_maxmemory),
-    RiskRule(("maxmemory", "repl-backlog-size"), KEYS, _check_backlog_growth),
-    RiskRule(("cluster-databases",), KEYS, _check_database_count, CLUSTER),
-    RiskRule(("cluster-databases",), KEYS, _check_selected_databases, CLUSTER),
-    RiskRule(("databases",), KEYS, _check_database_count, NON_CLUSTER),
-    RiskRule(("databases",), KEYS, _check_selected_databases, NON_CLUSTER),
-    RiskRule(("replica-ignore-maxmemory",), KEYS, _check_replica_eviction),
-    RiskRule(("repl-diskless-load",), KEYS,
+    RiskRule(("maxmemory", "maxmemory-policy"), _check_maxmemory),
+    RiskRule(("maxmemory", "repl-backlog-size"), _check_backlog_growth),
+    RiskRule(("cluster-databases",), _check_database_count, CLUSTER),
+    RiskRule(("cluster-databases",), _check_selected_databases, CLUSTER),
+    RiskRule(("databases",), _check_database_count, NON_CLUSTER),
+    RiskRule(("databases",), _check_selected_databases, NON_CLUSTER),
+    RiskRule(("replica-ignore-maxmemory",), _check_replica_eviction),
+    RiskRule(("repl-diskless-load",),
         _warn_if("repl-diskless-load", "flush-before-load", "empties a replica before its full sync has finished")),
-    RiskRule(("replica-read-only",), KEYS,
+    RiskRule(("replica-read-only",),
         _warn_if("replica-read-only", "no", "lets a demoted primary acknowledge writes that get lost"), NON_CLUSTER),
 
-    RiskRule(("maxclients",), ACCESS, _check_maxclients),
-    RiskRule(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with large requests")),
-    RiskRule((BUFFER_LIMITS,), ACCESS, _check_output_buffer),
-    RiskRule(("min-replicas-to-write",), ACCESS, _check_min_replicas),
-    RiskRule(("cluster-node-timeout",), ACCESS, _check_node_timeout, CLUSTER),
-    RiskRule(("cluster-link-sendbuf-limit",), ACCESS,
+    RiskRule(("maxclients",), _check_maxclients),
+    RiskRule(("maxmemory-clients",), _if_tiny("maxmemory-clients", "disconnects clients with large requests")),
+    RiskRule((BUFFER_LIMITS,), _check_output_buffer),
+    RiskRule(("min-replicas-to-write",), _check_min_replicas),
+    RiskRule(("cluster-node-timeout",), _check_node_timeout, CLUSTER),
+    RiskRule(("cluster-link-sendbuf-limit",),
         _if_tiny("cluster-link-sendbuf-limit", "can drop cluster bus links"), CLUSTER),
-    RiskRule(("repl-timeout", "repl-ping-replica-period"), ACCESS, _check_repl_timeout),
-    RiskRule(("replica-priority",), ACCESS, _check_replica_priority, SENTINEL),
-    RiskRule(("replica-announced",), ACCESS,
+    RiskRule(("repl-timeout", "repl-ping-replica-period"), _check_repl_timeout),
+    RiskRule(("replica-priority",), _check_replica_priority, SENTINEL),
+    RiskRule(("replica-announced",),
         _warn_if("replica-announced", "no", "makes Sentinels hide the replicas: readiness checks will fail"), SENTINEL),
 
-    RiskRule(("appendonly", "save", "shutdown-on-sigterm"), DISK, _check_persistence),
-    RiskRule(("shutdown-on-sigterm",), DISK,
+    RiskRule(("appendonly", "save", "shutdown-on-sigterm"), _check_persistence),
+    RiskRule(("shutdown-on-sigterm",),
         _warn_if("shutdown-on-sigterm", "force", "lets a server stop even if it cannot save its keys")),
-    RiskRule(("shutdown-on-sigterm",), DISK,
+    RiskRule(("shutdown-on-sigterm",),
         _warn_if("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
-    RiskRule(("aof-load-truncated",), DISK,
+    RiskRule(("aof-load-truncated",),
         _warn_if("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
 )
 # fmt: on
@@ -433,7 +424,7 @@ def checked_settings() -> set[str]:
     return {*_DEFAULTS, *(name for rule in RISK_RULES for name in rule.settings)}
 
 
-def find_risks(changes: Iterable[ConfigChange], keys: Collection[str]) -> list[tuple[RiskKind, Risk]]:
+def find_risks(changes: Iterable[ConfigChange], keys: Collection[str]) -> list[Risk]:
     """Return the risks of the settings in `keys`. Each rule contributes at most one, preferring a fatal one."""
     names = set(map(canonical_name, keys))
     servers = list(changes)
@@ -444,14 +435,14 @@ def find_risks(changes: Iterable[ConfigChange], keys: Collection[str]) -> list[t
         affected = [change for change in servers if change.mode in rule.modes]
         risks = [risk for risk in map(rule.check, affected) if risk]
         if risks:
-            results.append((rule.kind, max(risks, key=lambda risk: risk.fatal)))
+            results.append(max(risks, key=lambda risk: risk.fatal))
     return results
 
 
 def find_startup_risks(spec: ClusterSpec, keys: Collection[str]) -> list[Risk]:
     """Return the risks of the given settings of a specification that apply regardless of the servers' data."""
     change = replace(ConfigChange.from_spec(spec), new=True)
-    return [risk for _, risk in find_risks([change], keys)]
+    return find_risks([change], keys)
 
 
 def tightened_settings(before: ConfigChange, after: ConfigChange) -> set[str]:

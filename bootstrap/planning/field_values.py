@@ -30,11 +30,6 @@ def is_cluster_name(text: str) -> bool:
     return matches_pattern(_NAME, text)
 
 
-def split_module_args(text: str) -> tuple[str, ...]:
-    """Split a module into its path and arguments. Raises `ValueError` for unbalanced quotes."""
-    return tuple(shlex.split(text))
-
-
 def memory_bytes(text: str) -> int:
     """Convert a size such as ``256m`` to bytes; units are powers of 1024. Raises `ValueError` if it is malformed."""
     match = re.fullmatch(_MEMORY, text.strip())
@@ -119,7 +114,7 @@ def _has_absolute_path(module: object) -> bool:
     if not isinstance(module, str) or _has_control_characters(module):
         return False
     try:
-        args = split_module_args(module)
+        args = shlex.split(module)
     except ValueError:
         return False
     return bool(args) and args[0].startswith("/")

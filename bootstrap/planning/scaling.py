@@ -15,7 +15,7 @@ from typing import Any, Literal
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.planning.moves import SlotMove, moves_to_counts, rebalance, slot_shares
+from valkey_bootstrap.planning.moves import SlotMove, rebalance
 from valkey_bootstrap.planning.placement import colocation_cost, place_replicas
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, expand, gaps, union
 from valkey_bootstrap.text import listing, plural
@@ -77,8 +77,7 @@ def with_primaries(current: PlacedLayout, names: Sequence[str]) -> Layout:
     shards = [shard for shard in current.layout.shards if shard.primary not in names]
     new_shards = [current.layout.shard_of(name) or Shard(name, ()) for name in names]
     grown = make_layout([*shards, *new_shards])
-    owned = {shard.primary: count(shard.slots) for shard in grown.shards}
-    return apply_moves(grown, moves_to_counts(grown, slot_shares(owned, weights)))
+    return apply_moves(grown, rebalance(grown, weights, threshold=Fraction(0)))
 
 
 def with_replicas(current: PlacedLayout, names: Sequence[str], primaries: Sequence[str] = ()) -> Layout:
@@ -129,7 +128,7 @@ def without_nodes(current: PlacedLayout, leaving: Sequence[str], *, replicas: in
         _check_replica_counts(current.layout, serving, replicas)
     owned = {shard.primary: count(shard.slots) for shard in current.layout.shards}
     weights = {name: Fraction(0 if name in leaving else slot_count) for name, slot_count in owned.items()}
-    rebalanced = apply_moves(current.layout, moves_to_counts(current.layout, slot_shares(owned, weights)))
+    rebalanced = apply_moves(current.layout, rebalance(current.layout, weights, threshold=Fraction(0)))
     slots = {shard.primary: shard.slots for shard in rebalanced.shards}
     return make_layout(Shard(primary, slots[primary], tuple(names)) for primary, names in replicas_of.items())
 

@@ -15,7 +15,6 @@ from itertools import pairwise
 from typing import Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.field_values import split_module_args
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.redaction import URL_CREDENTIALS, is_secret_name
@@ -52,8 +51,6 @@ class SecretValues:
         ]
         kept = recorded.get("sentinel_settings", {}).items()
         sentinel_settings = self.conceal_settings(spec.sentinel_settings, kept=kept)
-        if (settings, modules, sentinel_settings) == (spec.settings, list(spec.modules), spec.sentinel_settings):
-            return spec
         return replace(spec, settings=settings, modules=tuple(modules), sentinel_settings=sentinel_settings)
 
     def conceal_settings(self, settings: Mapping[str, str], kept: Collection[tuple[str, str]] = ()) -> dict[str, str]:
@@ -66,7 +63,7 @@ class SecretValues:
 
     def _conceal_module(self, module: str) -> str:
         """Conceal secret module arguments, which have the form ``NAME VALUE`` or ``NAME=VALUE``."""
-        args = list(split_module_args(module))
+        args = shlex.split(module)
         concealed = []
         for previous, arg in pairwise(["", *args]):
             name, equals, value = arg.partition("=")

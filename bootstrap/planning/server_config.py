@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from valkey_bootstrap.planning.addressing import ALL_INTERFACES, LOOPBACK, Address, Reachability
-from valkey_bootstrap.planning.field_values import looks_like_ipv4, split_module_args
+from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.quoting import quote_arg
@@ -248,7 +249,7 @@ def relies_on_snapshots(settings: Mapping[str, str]) -> bool:
 def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ...], ...]:
     """Return the modules of the image and the specification. If both list a path, the latter's arguments apply."""
     from_image: dict[str, tuple[str, ...]] = {path: (path,) for path in server.modules}
-    from_spec = {args[0]: args for args in map(split_module_args, spec.modules)}
+    from_spec = {args[0]: tuple(args) for args in map(shlex.split, spec.modules)}
     return tuple((from_image | from_spec).values())
 
 

@@ -64,11 +64,6 @@ class ServerInfo:
     def cli(self) -> str:
         return f"{self.flavor}-cli"
 
-    @property
-    def brings_modules(self) -> bool:
-        """Whether the official image of this server has modules, which its entry point loads."""
-        return has_bundled_modules(self)
-
     def has(self, setting: str) -> bool:
         """Return whether the server supports a setting. Only settings that older servers lack can yield False."""
         supported = listed_settings(self) if self.optional_settings is None else self.optional_settings
@@ -205,7 +200,7 @@ class Site:
 def module_assumptions(image: str) -> tuple[str, ...]:
     """Return what is assumed about the modules of an image that was not inspected."""
     server = server_from_tag(image)
-    if "valkey-bundle" not in image and not (server and server.brings_modules):
+    if "valkey-bundle" not in image and not (server and has_bundled_modules(server)):
         return ()
     return (f"all nodes load the modules in {image}; once it is pulled, `create --dry-run --survey` lists them",)
 

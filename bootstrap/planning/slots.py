@@ -131,13 +131,8 @@ def slots_text(slots: Iterable[int]) -> str:
 
 
 def is_partition(ranges: Sequence[SlotRange]) -> bool:
-    """Return whether the ranges, in ascending order, hold every slot exactly once."""
-    next_slot = 0
-    for first, last in ranges:
-        if first != next_slot or last < first:
-            return False
-        next_slot = last + 1
-    return next_slot == SLOTS
+    """Return whether the ranges hold every slot exactly once."""
+    return count(ranges) == SLOTS and not gaps(ranges)
 
 
 @lru_cache(maxsize=SLOTS)

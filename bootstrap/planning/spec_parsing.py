@@ -9,14 +9,13 @@ from typing import Any, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.field_values import format_settings, is_between
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES
 from valkey_bootstrap.planning.modes import ReplicationMode
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.spec_fields import BOOLEAN_FIELDS, LIST_FIELDS, MAX_NODES, SPEC_FLAGS, fields_of_type
 
 INPUT_FIELDS = frozenset({*SPEC_FLAGS, "primaries"})
 """The names that `parse_spec` accepts."""
-
-_PRIMARIES_FOR_FAILOVER = 3
 
 SEED_DATA_GUESSES = ("seed", "load", "data")
 
@@ -73,7 +72,7 @@ def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
         raise SpecError([Problem("primaries", "cannot be combined with a node count", "omit one of them")])
     if values.get("replicas") is None:
         # As with --nodes, there are replicas by default only if they can take over automatically.
-        values["replicas"] = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0
+        values["replicas"] = 1 if primaries >= FAILOVER_PRIMARIES else 0
     replicas = _parse_field("replicas", values["replicas"])
     if is_between(replicas, 0, MAX_NODES):
         values["nodes"] = primaries * (replicas + 1)

@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.target_checks import LoadTarget, refuse_incompatible_data
 from valkey_bootstrap.planning.server_config import server_modules
-from valkey_bootstrap.planning.server_versions import is_untested
+from valkey_bootstrap.planning.server_versions import has_bundled_modules, is_untested
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access
@@ -65,7 +65,7 @@ async def read_seed_data(
             await in_thread(_refuse_temporary_changes, file.script)
     if data.snapshots and is_untested(server):
         server = await with_rdb_version(server, runtime)
-    has_modules = server.brings_modules or bool(server_modules(spec, server))
+    has_modules = has_bundled_modules(server) or bool(server_modules(spec, server))
     refuse_incompatible_data(data, LoadTarget(server, spec.settings, has_modules, spec.discovery.cluster_mode))
     return data
 

@@ -17,7 +17,6 @@ from valkey_bootstrap.operations.observe.status import require_responses
 from valkey_bootstrap.planning.config_risks import (
     ConfigChange,
     Risk,
-    RiskKind,
     SettingsFormatter,
     checked_settings,
     find_risks,
@@ -143,18 +142,18 @@ async def _plan_without(risky: set[str], ctx: ManagedContext, new: NewSettings) 
 def _refuse_or_warn(cases: list[ConfigChange], new: NewSettings, reporter: Reporter) -> None:
     risks = find_risks(cases, [*new.values, *new.unset])
     _refuse_fatal_risks(risks, new)
-    for _, risk in risks:
+    for risk in risks:
         reporter.warn(risk.as_warning(new.wording))
 
 
-def _refuse_fatal_risks(risks: Collection[tuple[RiskKind, Risk]], new: NewSettings) -> None:
-    for kind, risk in risks:
+def _refuse_fatal_risks(risks: Collection[Risk], new: NewSettings) -> None:
+    for risk in risks:
         if risk.fatal:
-            raise _risk_error(kind, risk, new)
+            raise _risk_error(risk, new)
 
 
-def _risk_error(kind: RiskKind, risk: Risk, new: NewSettings) -> BootstrapError:
+def _risk_error(risk: Risk, new: NewSettings) -> BootstrapError:
     hint = risk.hint(new.wording)
-    if kind is RiskKind.ACCESS:
+    if risk.locks_out:
         return UsageError(risk.message, code="bad-setting", hint=hint)
     return Conflict(risk.message, code="data-loss", hint=hint)

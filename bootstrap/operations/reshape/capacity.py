@@ -37,7 +37,7 @@ async def check_connection_capacity(cluster: Deployment, decision: Decision, cli
     current, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=["maxclients"]))
     most_replicas = max(len(shard.replicas) for shard in layout.shards)
     cases = [ConfigChange(settings, len(layout.nodes), most_replicas) for settings in current.values() if settings]
-    for _, risk in find_risks(cases, ["maxclients"]):
+    for risk in find_risks(cases, ["maxclients"]):
         hint = f"first raise it: {config_command(cluster, 'maxclients', risk.suggested['maxclients'])}"
         raise Conflict(f"with {len(layout.nodes)} nodes, {risk.message}", code="no-room", hint=hint)
 

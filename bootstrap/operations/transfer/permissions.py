@@ -11,8 +11,7 @@ from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, Serve
 from valkey_bootstrap.reconcile.readiness import READINESS_KEY
 
 # These commands change nothing. A server checks the permissions before it looks at the slot or at a value.
-INSPECT_COMMANDS: Sequence[RawCommand] = (("INFO", "server"),)
-CLUSTER_INSPECT_COMMANDS: Sequence[RawCommand] = (*INSPECT_COMMANDS, ("CLUSTER", "NODES"), ("CLUSTER", "SLOTS"))
+CLUSTER_INSPECT_COMMANDS: Sequence[RawCommand] = (("INFO", "server"), ("CLUSTER", "NODES"), ("CLUSTER", "SLOTS"))
 SCAN_COMMANDS: Sequence[RawCommand] = (("SCAN", "0", "COUNT", "1"), ("DUMP", READINESS_KEY), ("PTTL", READINESS_KEY))
 RESTORE_COMMANDS: Sequence[RawCommand] = (
     ("SELECT", "0"),

@@ -8,7 +8,7 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node
+from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_on_all_nodes, run_per_node
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.data.snapshot_summary import SnapshotSummary
 from valkey_bootstrap.events import PhaseReporter
@@ -95,11 +95,9 @@ class KeySender:
             await self._send_strings(batch)
 
     async def _send_strings(self, batch: StringBatch) -> None:
-        replies, errors = await run_per_node(
+        replies = await run_on_all_nodes(
             batch.counts, lambda name: self._send_to_primary(batch, name, len(batch.counts[name]))
         )
-        for error in errors.values():
-            raise error
         total = sum(map(sum, batch.counts.values()))
         written = 0
         for name, (select_reply, *mset_replies) in replies.items():

@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
@@ -62,8 +62,7 @@ class Saved:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
-        fields = {"name": self.name, "folder": self.folder, "files": self.files, "keys": self.keys}
-        return {"format_version": FORMAT_VERSION, **fields, "paused": self.paused}
+        return {"format_version": FORMAT_VERSION, **asdict(self)}
 
 
 async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:

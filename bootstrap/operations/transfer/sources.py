@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
@@ -79,8 +78,7 @@ class Sources:
             if previous is not None and previous.data is not None and previous.has_same_files(self.places, opened):
                 self.data, self.opened = previous.data, previous.opened
                 return self.data
-            summarize = partial(summarize_sources, keep_going=keep_going)
-            self.data = await in_thread(summarize, opened.files, opened.complete)
+            self.data = await in_thread(summarize_sources, opened.files, opened.complete, keep_going=keep_going)
             self.opened = opened
         for warning in self.data.warnings:
             reporter.warn(warning)

@@ -19,7 +19,7 @@ from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.server_config import DATA_DIR, server_arguments
-from valkey_bootstrap.planning.server_versions import probe_optional_settings
+from valkey_bootstrap.planning.server_versions import has_bundled_modules, probe_optional_settings
 from valkey_bootstrap.planning.site import (
     ASSUMED_SERVER,
     ServerInfo,
@@ -239,7 +239,7 @@ class Images:
             return ()
         image = server.path
         inspected = self._inspect(image)
-        entrypoint = "docker-entrypoint.sh" if server.brings_modules else BUNDLE_ENTRYPOINT
+        entrypoint = "docker-entrypoint.sh" if has_bundled_modules(server) else BUNDLE_ENTRYPOINT
         if inspected is None or entrypoint not in " ".join(inspected["Config"].get("Entrypoint") or ()):
             return ()
         with (

@@ -120,8 +120,8 @@ def _check_ports_free(api: APIClient, nodes: Sequence[PlannedNode]) -> None:
 def _resolve_symbols(images: Images, plan: Plan) -> SymbolValues:
     mapped = {address for node in plan.nodes if node.container for _, address in node.container.hosts}
     if "host-gateway" not in mapped:
-        return SymbolValues({})
-    return SymbolValues({"host_gateway": images.host_gateway(plan.server)})
+        return {}
+    return {"host_gateway": images.host_gateway(plan.server)}
 
 
 def check_names_free(api: APIClient, plan: Plan) -> None:

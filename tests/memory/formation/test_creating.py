@@ -184,7 +184,7 @@ def advice(
     async def interrupt_twice(_: Plan) -> SymbolValues:
         signal.raise_signal(signal.SIGINT)
         signal.raise_signal(signal.SIGINT)
-        return SymbolValues({})
+        return {}
 
     def advice(*args: str) -> str:
         with monkeypatch.context() as patched:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import tomllib
 from pathlib import Path
 
@@ -11,7 +12,6 @@ from valkey_bootstrap import UsageError
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import MAX_MEGABYTES, read_config, read_text
 from valkey_bootstrap.config.password_file import read_password_file
-from valkey_bootstrap.planning.field_values import split_module_args
 
 CONFIGURATION = """\
 # Servers of the shop
@@ -59,7 +59,7 @@ def test_values_are_read_as_a_server_reads_them(tmp_path, written, value):
     file.write_text(f"syslog-ident {written}\nloadmodule /json.so {written} ''\n")
     fields = read_config(file).fields
     assert fields["settings"] == {"syslog-ident": value}
-    assert split_module_args(fields["modules"][0]) == ("/json.so", value, "")
+    assert shlex.split(fields["modules"][0]) == ["/json.so", value, ""]
 
 
 def test_what_only_looks_like_a_comment(tmp_path):

@@ -18,7 +18,7 @@ def usage(*, keys=100, expiring=0, backlog=0, databases=(0,), connections=11, is
 def verdict(settings, used=None, **fields):
     """``refused``, ``warning`` or None."""
     case = ConfigChange(settings, 6, 1, "valkey0", used or usage(), **fields)
-    risks = [cost for _, cost in find_risks([case], settings)]
+    risks = find_risks([case], settings)
     if not risks:
         return None
     return "refused" if any(cost.fatal for cost in risks) else "warning"
@@ -104,7 +104,7 @@ def test_each_row_has_an_example():
 
 @pytest.mark.parametrize(("given", "meant"), [("100", "100mb"), ("64k", "64mb"), ("1m", "101mb"), ("1", "101mb")])
 def test_the_limit_that_was_probably_meant(given, meant):
-    ((_, cost),) = find_risks([ConfigChange({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
+    (cost,) = find_risks([ConfigChange({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
     assert cost.suggested == {"maxmemory": meant}
 
 

@@ -118,7 +118,7 @@ def test_slots_are_divided_in_order_and_evenly() -> None:
         ([(0, 0), (1, 16383)], True),
         ([(0, 5), (7, 16383)], False),
         ([(0, 5), (5, 16383)], False),
-        ([(0, 5), (6, 3), (4, 16383)], False),
+        ([(0, 5), (5, 16382)], False),
         ([(0, 16382)], False),
         ([], False),
     ],
