@@ -23,12 +23,30 @@ from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 
 if TYPE_CHECKING:
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.operations.security.protection import Login
     from valkey_bootstrap.operations.security.tls_files import Certificates
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
 _PASSWORD_OPTIONAL = "VALKEY_BOOTSTRAP_PASSWORD_OPTIONAL"  # noqa: S105 -- a name that the Dockerfile sets
 _LOGIN_VARIABLES = (PASSWORD_VARIABLE, f"{PASSWORD_VARIABLE}_FILE", "VALKEY_BOOTSTRAP_ACL_FILE")
+
+
+def read_creation(
+    flags: dict[str, Any], output: OutputOptions, defaults: Mapping[str, Any] | None = None
+) -> tuple[ClusterSpec, CreateOptions]:
+    """Return the new cluster that `options.spec_options` describe, and how to create it. See `read_spec`."""
+    from valkey_bootstrap.api import make_sources
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+
+    login = _pop_login(flags)
+    certificates = _pop_certificates(flags)
+    sources = make_sources(_pop_sources(flags), pop_source_credentials(flags))
+    spec, explicit_fields = read_spec(flags, output, {**(defaults or {}), **_image_defaults(login)})
+    options = CreateOptions(
+        flags["timeout"], login=login, certificates=certificates, given=explicit_fields, sources=sources
+    )
+    return spec, options
 
 
 def read_spec(
@@ -118,7 +136,7 @@ def _read_password(file: Path | None) -> str | None:
     return read_password_file(file, alternative=PASSWORD_VARIABLE)
 
 
-def pop_login(flags: dict[str, Any]) -> Login:
+def _pop_login(flags: dict[str, Any]) -> Login:
     """Pop the authentication settings of a new cluster from `flags`."""
     from valkey_bootstrap.operations.security.protection import Login, is_protected
 
@@ -137,7 +155,7 @@ def pop_login(flags: dict[str, Any]) -> Login:
     return login
 
 
-def image_defaults(login: Login) -> dict[str, bool]:
+def _image_defaults(login: Login) -> dict[str, bool]:
     """Return the `defaults` for `read_spec` in the image. It needs no password, but one protects the bus, too."""
     from valkey_bootstrap.operations.security.protection import is_protected
 
@@ -154,7 +172,7 @@ def image_defaults(login: Login) -> dict[str, bool]:
     return {"insecure": True}
 
 
-def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
+def _pop_certificates(flags: dict[str, Any]) -> Certificates | None:
     """Pop the certificates of a new cluster from `flags`. Return None if there are none."""
     from valkey_bootstrap.operations.security.tls_files import Certificates
 
@@ -212,8 +230,8 @@ def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
     )
 
 
-def pop_sources(flags: dict[str, Any]) -> dict[str, Any]:
-    """Pop the seed data of a new cluster from `flags`, and return it as keyword arguments for the API."""
+def _pop_sources(flags: dict[str, Any]) -> Sequence[str]:
+    """Pop the seed data of a new cluster from `flags`."""
     sources: Sequence[str] = flags.pop("from_")
     if is_from_environment("from_"):
         # The image sets this to a directory that is empty unless the user mounts one.
@@ -221,7 +239,7 @@ def pop_sources(flags: dict[str, Any]) -> dict[str, Any]:
     config: ConfigFile | None = flags["config"]
     if not sources and config is not None:
         sources = config.sources or ()
-    return {"from_": sources, "from_login": pop_source_credentials(flags)}
+    return sources
 
 
 def pop_nodes(flags: dict[str, Any]) -> tuple[str, ...]:

@@ -44,10 +44,6 @@ class ProvidedCluster:
     is_kept: bool = False
 
     @property
-    def handle(self) -> api.Cluster:
-        return api.make_handle(self.result.deployment, self.result)
-
-    @property
     def is_disposable(self) -> bool:
         return self.is_kept or self.result.made
 

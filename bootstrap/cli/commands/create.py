@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -10,18 +11,14 @@ import click
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.cluster_arguments import reject_multiple_clusters, reject_positional_count
 from valkey_bootstrap.cli.context import CliContext, ClusterCliContext
-from valkey_bootstrap.cli.create_output import get_create_result, observe_creation, show_created
+from valkey_bootstrap.cli.create_output import observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
 from valkey_bootstrap.cli.flag_values import (
-    image_defaults,
     is_from_command_line,
     is_from_environment,
-    pop_certificates,
     pop_credentials,
-    pop_login,
-    pop_sources,
     raw_args,
-    read_spec,
+    read_creation,
 )
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.project_config import choose_config
@@ -51,7 +48,7 @@ _DEFAULT_TIMEOUT_HELP = "1 per node, and at least 60"
 )  # fmt: skip
 @click.option("--retain", is_flag=True, help="Keep the unfinished cluster if creation fails or is interrupted.")
 @options.output_options("text", "json", "env")
-def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: Any) -> None:
+def create(dry_run: bool, survey: bool, retain: bool, **flags: Any) -> None:
     """Create a cluster and wait until all nodes are ready.
 
     An existing one is started or completed as needed, then verified.
@@ -59,39 +56,20 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
     flags["config"] = choose_config(flags, ctx)
-    login = pop_login(flags)
-    certificates = pop_certificates(flags)
-    sources = pop_sources(flags)
-    spec, explicit_fields = read_spec(flags, ctx.output, image_defaults(login))
+    spec, requested = read_creation(flags, ctx.output)
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
-    from valkey_bootstrap import api
-
     if dry_run:
-        from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
-        from valkey_bootstrap.operations.security.protection import with_default_user
-
-        seed_data = api.make_sources(sources["from_"])
-        if seed_data:
-            ctx.output.print_message("note: a dry run does not read the --from sources")
-        requested = CreateOptions(login=login, certificates=certificates, given=explicit_fields, sources=seed_data)
-        _dry_run(ctx, with_default_user(spec, login), requested, survey=survey)
+        _dry_run(ctx, spec, requested, survey=survey)
         return
-    work = partial(
-        api.create,
-        spec,
-        observer=observe_creation(ctx),
-        timeout=_timeout_for(spec.nodes + spec.sentinel_count, timeout),
-        retain=retain,
-        login=login,
-        certificates=certificates,
-        compare=explicit_fields,
-        **sources,
-    )
+    from valkey_bootstrap.api import create_with_options
+
+    timeout = _timeout_for(spec.nodes + spec.sentinel_count, requested.timeout)
+    work = partial(create_with_options, spec, observe_creation(ctx), replace(requested, timeout=timeout, retain=retain))
     with noting_conflicting_cluster(spec, ctx.output):
-        cluster = ctx.run(work, abort_hint=RERUN_HINT)
-    note_reused_cluster(get_create_result(cluster), ctx.output)
-    show_created(cluster, ctx.output)
+        result = ctx.run(work, abort_hint=RERUN_HINT)
+    note_reused_cluster(result, ctx.output)
+    show_created(result, ctx.output)
 
 
 @click.command(cls=GroupedCommand, short_help="Form a cluster from servers that are already running.")
@@ -123,29 +101,20 @@ def form(
 
     With --shard, some of the servers may already form a cluster. The empty ones join it, but get no slots yet.
     """
+    from valkey_bootstrap.api import make_access
+    from valkey_bootstrap.operations.lifecycle import form_external
+
     if not (servers or shards):
         raise UsageError("no servers specified", hint="pass the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
     ctx = CliContext(flags)
     credentials = pop_credentials(flags)
     targets = parse_servers(servers, shards, replicas)
     if dry_run:
-        from valkey_bootstrap.operations.lifecycle.form_external import plan_form
-
-        show_plan(plan_form(targets, replicas), ctx.output)
+        show_plan(form_external.plan_form(targets, replicas), ctx.output)
         return
-    from valkey_bootstrap import api
-
+    access = make_access(credentials, urls=servers)
     timeout = _timeout_for(len(targets), flags["timeout"])
-    work = partial(
-        api.form,
-        *servers,
-        replicas=replicas,
-        shards=shards,
-        wait=wait,
-        login=credentials,
-        observer=ctx.progress,
-        timeout=timeout,
-    )
+    work = partial(form_external.form, targets, replicas, access, observer=ctx.progress, timeout=timeout, wait=wait)
     show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
@@ -164,14 +133,13 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
 
     Use this for a single-container cluster whose published ports were assigned by Docker. Requires Valkey 9.0 or newer.
     """
-    from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lifecycle.announce import announce as announce_ports
 
     ctx = ClusterCliContext(flags)
     result = ctx.run_on_deployment(
         lambda deployment: announce_ports(deployment, ports, ctx.progress, host=host, timeout=timeout)
     )
-    show_created(Cluster(result.deployment, result), ctx.output)
+    show_created(result, ctx.output)
 
 
 def _timeout_for(nodes: int, timeout: float) -> float:
@@ -208,7 +176,11 @@ def _dry_run(ctx: CliContext, spec: ClusterSpec, requested: CreateOptions, *, su
     from valkey_bootstrap import api
     from valkey_bootstrap.cli.dry_run_check import report_assumptions
     from valkey_bootstrap.operations.lifecycle.create_preview import survey_creation
+    from valkey_bootstrap.operations.security.protection import with_default_user
 
+    if requested.sources:
+        ctx.output.print_message("note: a dry run does not read the --from sources")
+    spec = with_default_user(spec, requested.login)
     plan = ctx.run(partial(survey_creation, spec, requested, api.make_access())) if survey else api.plan(spec)
     show_plan(plan, ctx.output, has_acl_file=requested.login.acl is not None)
     if not survey and ctx.output.format == "text" and ctx.output.shows_messages:

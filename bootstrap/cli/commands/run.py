@@ -20,16 +20,7 @@ import click
 from valkey_bootstrap import platforms
 from valkey_bootstrap.cli import compat_flags, create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
-from valkey_bootstrap.cli.flag_values import (
-    image_defaults,
-    is_from_environment,
-    pop_certificates,
-    pop_credentials,
-    pop_login,
-    pop_sources,
-    raw_args,
-    read_spec,
-)
+from valkey_bootstrap.cli.flag_values import is_from_environment, pop_credentials, raw_args, read_creation, read_spec
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.cli.project_config import choose_config
@@ -50,7 +41,6 @@ if TYPE_CHECKING:
     from valkey_bootstrap.cli.run_cluster import ProvidedCluster
     from valkey_bootstrap.cli.run_compat import CompatRun
     from valkey_bootstrap.config.config_file import ConfigFile
-    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.planning.spec import ClusterSpec
     from valkey_bootstrap.reconcile.deployment import Deployment
 
@@ -140,13 +130,15 @@ def _run_with_cluster(
         url_variables = config.url_variables
     _check_variable_names(url_variables)
     child = ChildProcess(command)
-    spec, create_options = _read_request(flags, ctx.output)
+    from valkey_bootstrap.api import make_spec
+    from valkey_bootstrap.cli.run_cluster import ClusterProvider
+
+    embedded = make_spec(None, {})
+    spec, requested = read_creation(flags, ctx.output, {"name": embedded.name, "base_port": embedded.base_port})
     if reuse and flags["name"] is not None:
         _decline_reuse(ctx.output)
         reuse = False
-    from valkey_bootstrap.cli.run_cluster import ClusterProvider
-
-    provider = ClusterProvider(spec, create_options, config, ctx)
+    provider = ClusterProvider(spec, replace(requested, owner=os.getpid()), config, ctx)
 
     async def work() -> int:
         code = 0
@@ -167,27 +159,6 @@ def _run_with_cluster(
 
     with noting_conflicting_cluster(spec, ctx.output):
         return ctx.run(work, abort_hint=signals.RERUN_HINT)
-
-
-def _read_request(flags: dict[str, Any], output: OutputOptions) -> tuple[ClusterSpec, CreateOptions]:
-    """Return the cluster that the flags describe, and how to create it."""
-    login = pop_login(flags)
-    certificates = pop_certificates(flags)
-    sources = pop_sources(flags)
-    from valkey_bootstrap import api
-    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
-
-    embedded = api.make_spec(None, {})
-    defaults = {"name": embedded.name, "base_port": embedded.base_port, **image_defaults(login)}
-    spec, explicit_fields = read_spec(flags, output, defaults)
-    return spec, CreateOptions(
-        flags["timeout"],
-        owner=os.getpid(),
-        login=login,
-        certificates=certificates,
-        given=explicit_fields,
-        sources=api.make_sources(sources["from_"], sources["from_login"]),
-    )
 
 
 @asynccontextmanager
@@ -311,7 +282,7 @@ async def _run_child(
         await anyio.lowlevel.checkpoint()
         signal_handler.on_first_signal(announce_removal)
         if output.shows_messages:
-            create_output.report_ready(provided.handle, output, f": running {child}")
+            create_output.report_ready(provided.result, output, f": running {child}")
         return await child.run(environment)
 
 
@@ -325,11 +296,10 @@ def _check_variable_names(names: Sequence[str]) -> None:
 def _child_environment(
     provided: ProvidedCluster, url_variables: Sequence[str], state_root: StateRoot
 ) -> dict[str, str]:
-    cluster = provided.handle
-    # `Cluster.url` would query the servers again.
-    url = format_url(create_output.seed_node(cluster).addresses.host, provided.result.deployment.credentials)
+    result = provided.result
+    url = format_url(create_output.seed_node(result).addresses.host, result.deployment.credentials)
     environment = child_environment(
-        os.environ, create_output.cluster_env_vars(cluster), dict.fromkeys(url_variables, url)
+        os.environ, create_output.cluster_env_vars(result), dict.fromkeys(url_variables, url)
     )
     return environment | _make_run_cluster(provided, state_root).as_env()
 

@@ -125,8 +125,8 @@ async def check_creation(
     spec = values.conceal_spec(spec, record.spec if record else None)
     plan = await plan_for_site(spec, runtime, record, explicit_fields=options.given, busy=busy_ports)
     if record is None:
-        directory = options.working_directory or await in_thread(current_directory)
-        plan = replace(plan, working_directory=str(directory or ""))
+        directory = await in_thread(current_directory)
+        plan = replace(plan, working_directory=options.working_directory or str(directory or ""))
     if is_first_start:
         plan = replace(plan, sources=await options.source_names())
     if spec.allow_eviction:

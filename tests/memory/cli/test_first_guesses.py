@@ -178,7 +178,9 @@ def test_leftover_nodes_do_not_inflate_the_advice_for_failover(command, nodes, r
 )
 def test_the_default_timeout_grows_with_the_cluster(command, monkeypatch, args, variable, seconds):
     operation = AsyncMock(side_effect=UsageError("not run"))
-    monkeypatch.setattr(f"valkey_bootstrap.api.{args[0]}", operation)
+    monkeypatch.setattr("valkey_bootstrap.operations.lifecycle.create.create", operation)
+    monkeypatch.setattr("valkey_bootstrap.operations.lifecycle.form_external.form", operation)
     monkeypatch.setenv("VALKEY_BOOTSTRAP_TIMEOUT", variable)
     command.fails(2, *args)
-    assert operation.call_args.kwargs["timeout"] == seconds
+    arguments = operation.call_args.kwargs
+    assert (arguments["options"].timeout if args[0] == "create" else arguments["timeout"]) == seconds
