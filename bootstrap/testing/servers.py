@@ -136,7 +136,7 @@ class FakeServers:
         try:
             return handle_command(self.simulation, server, command)
         except Refused as refused:
-            return ServerError(escape_control_chars(refused.text.replace("\r", " ")))
+            return ServerError(escape_control_chars(str(refused).replace("\r", " ")))
         finally:
             if command == ("CLUSTER", "NODES") and self._polls_left:
                 self.hold_gossip(looks=self._polls_left - 1)

@@ -25,11 +25,9 @@ from hashlib import sha1
 from itertools import repeat
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, key_slot
-from valkey_bootstrap.planning.spec_fields import BUS_OFFSET, MAX_PORT
-from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.planning.spec_fields import MAX_PORT
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure, View, Views
 
@@ -41,11 +39,7 @@ BYTES_PER_WRITE = 37
 
 
 class Refused(Exception):
-    """A server rejected a command. ``text`` is the error message as clients show it, without ``ERR``."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text)
-        self.text = text
+    """A server rejected a command. The message is the error as clients show it, without ``ERR``."""
 
 
 @dataclass(slots=True)
@@ -129,8 +123,8 @@ class Simulation:
     While ``held`` is true, gossip is suspended: nodes that are told to meet stay in the handshake state.
     """
 
-    def __init__(self, server: ServerInfo | None = None) -> None:
-        self.server = server or ServerInfo("valkey", (9, 1, 0), "")
+    def __init__(self, server: ServerInfo) -> None:
+        self.server = server
         self.nodes: dict[str, SimulatedNode] = {}
         self.held = False
         self.jobs: list[Job] = []
@@ -138,16 +132,6 @@ class Simulation:
         self._gossip_due = False
         self._busy = False
         self._generations: dict[str, int] = {}
-
-    @classmethod
-    def of(cls, nodes: Iterable[PlannedNode], server: ServerInfo | None = None, *, created: bool = False) -> Simulation:
-        """Return empty servers at these nodes' addresses. With `created`, primaries start as they do in `create`."""
-        simulation = cls(server)
-        for node in nodes:
-            simulation.add(node.name, node.addresses.meet, node.addresses.bus_port)
-            if created and node.primary is None:
-                simulation.follow_placeholder(node.name)
-        return simulation
 
     # User actions and faults.
 
@@ -249,43 +233,6 @@ class Simulation:
 
     # Server commands.
 
-    def run(self, step: Step) -> None:  # noqa: PLR0912 - one branch per command
-        """Run a step's command. Raises `Refused` if a real server would reject it."""
-        name = step.node
-        match step.command:
-            case "CLUSTER", "SET-CONFIG-EPOCH", epoch:
-                self.set_epoch(name, int(epoch))
-            case "CLUSTER", "ADDSLOTSRANGE", *bounds:
-                self.add_slots(name, list(zip(map(int, bounds[::2]), map(int, bounds[1::2]), strict=True)))
-            case "CLUSTER", "SETSLOT", slot, "NODE", _:
-                self.running_node(name).slots |= 1 << int(slot)
-                self._gossip_due = True
-            case "CLUSTER", "DELSLOTS", slot:
-                self.drop_slot(name, int(slot))
-            case "CLUSTER", "MEET", host, port, *bus:
-                bus_port = int(bus[0]) if bus else int(port) + BUS_OFFSET
-                self.meet(name, Address(host, int(port)), bus_port)
-            case "CLUSTER", "REPLICATE", node_id:
-                self.replicate(name, node_id)
-            case "CLUSTER", "FAILOVER", "TAKEOVER":
-                self.fail_over(name)
-            case "CLUSTER", "FAILOVER", *force:
-                self.take_over(name, forced=bool(force))
-            case "CLUSTER", "RESET", "HARD":
-                self.reset(name)
-            case "CLUSTER", "BUMPEPOCH":
-                self.bump(name)
-            case "CLUSTER", "FORGET", node_id:
-                self.forget(name, node_id)
-            case "FUNCTION", "FLUSH":
-                self.write(name)
-            case "WAIT", *_:
-                self.wait(name)
-            case "CONFIG", "SET", "cluster-require-full-coverage", value:
-                self.running_node(name).allows_gaps = value == "no"
-            case _:
-                assert step.command[0] in ("MULTI", "EXEC", "ACL"), step
-
     def set_epoch(self, name: str, epoch: int) -> None:
         node = self.running_node(name)
         if epoch < 0:
@@ -367,9 +314,6 @@ class Simulation:
             raise Refused("Primary is down or failed, please use CLUSTER FAILOVER FORCE")
         if _has_quorum(node, node.peers.keys() - running):
             self.fail_over(name)
-
-    def bump(self, name: str) -> bool:
-        return self.raise_epoch(self.running_node(name))
 
     def raise_epoch(self, node: SimulatedNode) -> bool:
         """Give a node the highest config epoch. Return False if it already had it."""

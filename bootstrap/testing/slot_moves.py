@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, expand
-from valkey_bootstrap.reconcile.rules.views import Peer
 from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, ranges_to_mask, slot_of
 
 
@@ -47,13 +46,12 @@ def set_slot(simulation: Simulation, name: str, slot: int, action: str, node_id:
         node.open_slots[slot] = f"[{slot}-<-{node_id}]"
 
 
-def _require_primary(node: SimulatedNode, node_id: str, unknown_error: str) -> Peer:
+def _require_primary(node: SimulatedNode, node_id: str, unknown_error: str) -> None:
     peer = node.peers.get(node_id)
     if peer is None or peer.handshake:
         raise Refused(unknown_error)
     if peer.role != "primary":
         raise Refused("Target node is not a master")
-    return peer
 
 
 def _assign_slot(simulation: Simulation, node: SimulatedNode, slot: int, owner_id: str) -> None:

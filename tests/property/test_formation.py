@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from tests.support.simulated_formation import settle, simulate_formation
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Host, Site
@@ -32,18 +33,18 @@ def make_plan(nodes: int, replicas: int) -> Plan:
 
 
 def formed(plan: Plan) -> Simulation:
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     settle(plan, simulation)
     return simulation
 
 
 def restarted(plan: Plan, steps: tuple[Step, ...], count: int) -> Simulation:
     """Return servers on which a command was killed after its first steps. Gossip continues."""
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     for step in steps[:count]:
         # There is no gossip until all nodes have been told to meet. It would change nothing, and take long here.
         simulation.held = isinstance(step, Meet)
-        simulation.run(step)
+        run_step(simulation, step)
     simulation.held = False
     return simulation
 
@@ -106,11 +107,11 @@ def test_a_formation_can_be_continued_after_every_step(nodes: int, replicas: int
 @quick
 @given(plans(), st.data())
 def test_any_plan_can_be_interrupted_and_continued_several_times(plan: Plan, data: st.DataObject) -> None:
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     for _ in range(data.draw(st.integers(0, 4), label="interruptions")):
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         for step in steps[: data.draw(st.integers(0, len(steps)), label="steps of the round")]:
-            simulation.run(step)
+            run_step(simulation, step)
     settle(plan, simulation)
     assert_formed(plan, simulation)
 
@@ -118,13 +119,13 @@ def test_any_plan_can_be_interrupted_and_continued_several_times(plan: Plan, dat
 @quick
 @given(plans(), st.data())
 def test_the_steps_of_a_round_may_run_in_any_order_of_the_nodes(plan: Plan, data: st.DataObject) -> None:
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     for _ in range(6):
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         nodes = data.draw(st.permutations(sorted({step.node for step in steps})))
         simulation.held = data.draw(st.booleans(), label="held")
         for step in [step for node in nodes for step in steps if step.node == node]:
-            simulation.run(step)
+            run_step(simulation, step)
         simulation.held = False
     assert_formed(plan, simulation)
 
@@ -132,12 +133,12 @@ def test_the_steps_of_a_round_may_run_in_any_order_of_the_nodes(plan: Plan, data
 @quick
 @given(plans(most=12), st.data())
 def test_late_gossip_delays_and_does_not_derail(plan: Plan, data: st.DataObject) -> None:
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     simulation.held = True
     names = [node.name for node in plan.nodes]
     for _ in range(data.draw(st.integers(0, 10), label="rounds")):
         for step in next_steps(Goal(plan.nodes), simulation.views()).steps:
-            simulation.run(step)
+            run_step(simulation, step)
         simulation.gossip(only=data.draw(st.sets(st.sampled_from(names)), label="reachable"))
     simulation.held = False
     settle(plan, simulation)
@@ -147,13 +148,13 @@ def test_late_gossip_delays_and_does_not_derail(plan: Plan, data: st.DataObject)
 @quick
 @given(plans(), st.integers(1, 5))
 def test_no_step_is_repeated_while_there_is_no_gossip(plan: Plan, rounds: int) -> None:
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     simulation.held = True
     taken: list[Step] = []
     for _ in range(rounds):
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         for step in steps:
-            simulation.run(step)
+            run_step(simulation, step)
         taken += steps
     assert len(set(taken)) == len(taken)
 
@@ -248,13 +249,13 @@ def test_a_node_lost_on_the_way_is_taken_as_new(plan: Plan, data: st.DataObject)
 def test_without_epochs_the_servers_never_agree() -> None:
     """The simulation must contain the trap that epochs avoid. Otherwise the tests above would prove nothing."""
     plan = make_plan(6, 1)
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     for step in simulate_formation(plan):
         if not isinstance(step, SetEpoch):
             try:
-                simulation.run(step)
+                run_step(simulation, step)
             except Refused as refused:
-                pytest.fail(refused.text)
+                pytest.fail(str(refused))
     for _ in range(5):
         simulation.gossip()
     assert check_converged(simulation.views()).issues_of("belief")

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from tests.support.simulated_formation import settle as form
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
@@ -113,7 +114,7 @@ class Transition:
                 self.assert_may_forget(step)
             # Gossip may have been faster. The real loop tolerates this error, too.
             with _tolerating("Unknown node") if isinstance(step, Forget) else nullcontext():
-                self.simulation.run(step)
+                run_step(self.simulation, step)
         self.taken += steps
 
     def move(self, todo: NextSteps, limit: int | None) -> None:
@@ -173,7 +174,7 @@ def _tolerating(text: str) -> Iterator[None]:
     try:
         yield
     except Refused as refused:
-        if text not in refused.text:
+        if text not in str(refused):
             raise
 
 
@@ -183,7 +184,7 @@ def failure_domains() -> dict[str, FailureDomain]:
 
 def start(nodes: int, replicas: int) -> tuple[Simulation, PlacedLayout]:
     plan = build_plan(ClusterSpec(nodes=nodes, replicas=replicas, name="n", base_port=7000), Site.assumed())
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     form(plan, simulation)
     for node in plan.primaries:
         simulation.put(node.name, covering_key(*node.slots[0], f" of {node.name}"), "1")
@@ -355,7 +356,7 @@ def test_a_dead_node_is_forgotten_by_leaving_primaries_too() -> None:
     goal = without_nodes(current, NAMES[1:4], replicas=0, allow_fewer=True)
     simulation.set_up("n2", up=False)
     simulation.views()
-    simulation.run(Forget("n0", simulation.nodes["n2"].id))
+    run_step(simulation, Forget("n0", simulation.nodes["n2"].id))
     Transition(simulation, NAMES[:1], goal, NAMES[1:4], frozenset({"n2"})).converge()
 
 
@@ -394,9 +395,9 @@ def test_newcomers_that_know_only_each_other_have_not_joined() -> None:
     goal = with_replicas(current, ["n3", "n4"])
     join(simulation, goal)
     for number, name in enumerate(("n3", "n4")):
-        simulation.run(SetEpoch(name, 20 + number))
+        run_step(simulation, SetEpoch(name, 20 + number))
     to = NODES["n4"].addresses
-    simulation.run(Meet("n3", "n4", to.meet, to.bus_port))
+    run_step(simulation, Meet("n3", "n4", to.meet, to.bus_port))
     nodes = [NODES[name] for name in NAMES[:5]]
     assert [node.name for node in unjoined_nodes(nodes, simulation.views())] == ["n3", "n4"]
     simulation.set_up("n4", up=False)
@@ -408,7 +409,7 @@ def test_newcomers_that_know_only_each_other_have_not_joined() -> None:
     simulation.add("n5", NODES["n5"].addresses.meet, NODES["n5"].addresses.bus_port)
     simulation.add("n6", NODES["n6"].addresses.meet, NODES["n6"].addresses.bus_port)
     to = NODES["n6"].addresses
-    simulation.run(Meet("n5", "n6", to.meet, to.bus_port))
+    run_step(simulation, Meet("n5", "n6", to.meet, to.bus_port))
     assert unjoined_nodes([*nodes, NODES["n5"]], simulation.views()) == []
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from tests.support.simulated_formation import settle
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
@@ -39,12 +40,12 @@ def plans(draw: st.DrawFn, *, least: int = 1) -> Plan:
 
 def history(plan: Plan) -> list[Views]:
     """Return the nodes' views after each step of their formation."""
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     moments = [simulation.views()]
     for _ in range(20):
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         for step in steps:
-            simulation.run(step)
+            run_step(simulation, step)
             moments.append(simulation.views())
         moments.append(simulation.views())
         if not steps and check_converged(moments[-1]).healthy:
@@ -113,14 +114,14 @@ def test_steps_based_on_stale_views_do_no_harm(plan: Plan, data: st.DataObject) 
 
 def at_moment(plan: Plan, now: int) -> Simulation:
     """Return the servers as they were at a moment of `history`."""
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     done = 0
     while done < now:
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         if not steps:
             break
         for step in steps[: now - done]:
-            simulation.run(step)
+            run_step(simulation, step)
             simulation.views()
         done += len(steps) + 1
     return simulation
@@ -129,9 +130,9 @@ def at_moment(plan: Plan, now: int) -> Simulation:
 def run_refusable(simulation: Simulation, step: Step) -> None:
     text = HARMLESS[0]
     try:
-        simulation.run(step)
+        run_step(simulation, step)
     except Refused as refused:
-        text = refused.text
+        text = str(refused)
     assert text.startswith(HARMLESS) or "is already busy" in text, (step, text)
 
 

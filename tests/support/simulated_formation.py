@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.convergence import (
@@ -27,7 +28,7 @@ def simulate_formation(plan: Plan) -> tuple[Step, ...]:
 
     The node ids in the steps are those of the simulation.
     """
-    return settle(plan, Simulation.of(plan.nodes, plan.server, created=bool(plan.creations)))
+    return settle(plan, simulation_of(plan.nodes, plan.server, created=bool(plan.creations)))
 
 
 def settle(plan: Plan, simulation: Simulation, *, exact: bool = True) -> tuple[Step, ...]:
@@ -46,14 +47,14 @@ def settle(plan: Plan, simulation: Simulation, *, exact: bool = True) -> tuple[S
         # All steps of a round are decided before the first one runs, so gossip between two of them changes nothing.
         with simulation.busy():
             for step in steps:
-                simulation.run(step)
+                run_step(simulation, step)
         executed += steps
     raise RuntimeError(f"not settled within {MAX_ROUNDS} rounds: {report.by_node()}")
 
 
 def healthy_views(plan: Plan) -> dict[str, View]:
     """Return the node views of the planned cluster in its healthy state."""
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     settle(plan, simulation)
     simulation.views()  # Transient issues have resolved by the next poll.
     return dict(simulation.views())

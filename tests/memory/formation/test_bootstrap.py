@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
     bootstrap_cluster,
     epoch_and_slot_commands,
@@ -18,7 +19,6 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.next_steps import MAX_MESH_NODES, Goal, early_replicate_steps, next_steps
 from valkey_bootstrap.reconcile.rules.views import STOPPED
-from valkey_bootstrap.testing.simulation import Simulation
 
 STEPS = ["SET-CONFIG-EPOCH", "ADDSLOTSRANGE", "MEET", "REPLICATE"]
 
@@ -36,12 +36,12 @@ def sent(command):
 def test_the_loop_would_send_the_same_commands(nodes, replicas, created):
     plan = plan_of(nodes, replicas)
     goal = Goal(plan.nodes)
-    simulation = Simulation.of(plan.nodes, created=created)
+    simulation = simulation_of(plan.nodes, created=created)
     first = missing_epochs_and_slots(plan.nodes, simulation.views())
     assert tuple(first) == next_steps(goal, simulation.views()).steps
     with simulation.busy():
         for step in first:
-            simulation.run(step)
+            run_step(simulation, step)
 
     views = simulation.views()
     node_ids = {name: view.id for name, view in views.items()}
@@ -52,7 +52,7 @@ def test_the_loop_would_send_the_same_commands(nodes, replicas, created):
 
 def test_a_server_with_keys_is_not_reset():
     plan = plan_of(3, 0)
-    simulation = Simulation.of(plan.nodes, created=True)
+    simulation = simulation_of(plan.nodes, created=True)
     simulation.put("valkey0", "key", "value")
     others = epoch_and_slot_commands(plan.nodes[1:], reset=["valkey1", "valkey2"])
     assert missing_epochs_and_slots(plan.nodes, simulation.views()) == others
@@ -71,7 +71,7 @@ class RecordingLoop:
     async def send(self, steps):
         self.calls += [f"{step.node} {step.command[1]}" for step in steps]
         for step in steps:
-            self.simulation.run(step)
+            run_step(self.simulation, step)
 
     async def send_when_known(self, steps):
         self.simulation.views()  # completes the handshakes
@@ -90,9 +90,9 @@ class RecordingLoop:
 
 async def calls_for(plan, prepared, change=lambda view: view):
     """The `prepared` nodes have their epochs and slots already. `change` alters the first view of valkey0."""
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     for step in epoch_and_slot_commands([plan.nodes[index] for index in prepared]):
-        simulation.run(step)
+        run_step(simulation, step)
     views = simulation.views()
     loop = RecordingLoop(simulation)
     await bootstrap_cluster(loop, Goal(plan.nodes), {**views, "valkey0": change(views["valkey0"])})
@@ -139,7 +139,7 @@ async def test_the_loop_decides_everything_if_one_server_is_not_new(prepared, ch
 
 def test_a_server_gets_its_epoch_before_the_others_respond():
     plan = plan_of(2, 1)
-    views = {**Simulation.of(plan.nodes).views(), "valkey0": STOPPED}
+    views = {**simulation_of(plan.nodes).views(), "valkey0": STOPPED}
     assert missing_epochs_and_slots(plan.nodes, views) == epoch_and_slot_commands(plan.nodes[1:])
 
 

@@ -10,6 +10,7 @@ from hashlib import sha256
 import pytest
 
 from tests.support.simulated_formation import healthy_views
+from tests.support.step_simulation import simulation_of
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import AuthFailure, Evidence, NodeDetails, PortProbe
 from valkey_bootstrap.doctor.query_nodes import check_replica_credentials
@@ -29,7 +30,6 @@ from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult, Server
-from valkey_bootstrap.testing.simulation import Simulation
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 
@@ -770,7 +770,7 @@ def test_two_nodes_with_one_id_are_distinguished_by_their_keys() -> None:
 
 
 def test_new_containers_meet_at_their_own_addresses() -> None:
-    new = Simulation.of(PLAN.nodes).views()
+    new = simulation_of(PLAN.nodes).views()
     inside = {
         name: Server("running", container=name, addresses=(f"172.18.0.{index}",)) for index, name in enumerate(new, 2)
     }

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import valkey_bootstrap
 from tests.support.simulated_formation import settle
+from tests.support.step_simulation import simulation_of
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.loop import MEET_RETRY_SECONDS, ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.testing.simulation import Simulation
 
 
 def meet(node: str, peer: str, *, again: bool = True) -> Meet:
@@ -30,7 +30,7 @@ def test_a_repeated_meeting_is_not_repeated_immediately(monkeypatch):
 
 def test_two_nodes_that_have_both_moved_meet_each_other():
     plan = valkey_bootstrap.plan(nodes=2, replicas=0)
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     settle(plan, simulation)
 
     def after_the_move(view):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.support.simulated_formation import settle
+from tests.support.step_simulation import simulation_of
 from valkey_bootstrap import ClusterSpec, Site
 from valkey_bootstrap.operations.observe.timeout_causes import not_converged_error
 from valkey_bootstrap.planning.build import build_plan
@@ -13,7 +14,7 @@ from valkey_bootstrap.testing.simulation import Simulation
 def planned() -> tuple[Plan, Simulation]:
     spec = ClusterSpec(nodes=3, replicas=0, runtime="process")
     plan = build_plan(spec, Site.assumed(spec))
-    return plan, Simulation.of(plan.nodes)
+    return plan, simulation_of(plan.nodes)
 
 
 def test_the_error_says_for_each_node_what_is_missing() -> None:

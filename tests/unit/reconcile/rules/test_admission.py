@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.simulated_formation import settle, simulate_formation
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
@@ -23,11 +24,11 @@ both = pytest.mark.parametrize("managed", [True, False])
 
 
 def blank() -> Views:
-    return dict(Simulation.of(PLAN.nodes).views())
+    return dict(simulation_of(PLAN.nodes).views())
 
 
 def formed() -> Simulation:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     settle(PLAN, simulation)
     return simulation
 
@@ -45,10 +46,10 @@ def test_blank_servers_are_admitted(managed: bool) -> None:
 
 @both
 def test_a_half_formed_cluster_of_this_plan_is_admitted(managed: bool) -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     for step in simulate_formation(PLAN):
         assert check_can_form(PLAN, simulation.views(), managed=managed) == ()
-        simulation.run(step)
+        run_step(simulation, step)
     assert check_can_form(PLAN, simulation.views(), managed=managed) == ()
 
 
@@ -195,14 +196,14 @@ def test_a_degraded_cluster_may_be_repaired() -> None:
 
 
 def test_keys_are_rejected_in_external_servers_of_no_common_cluster() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     simulation.put("valkey0", "k", "v")
     assert {fault.kind for fault in check_can_form(PLAN, simulation.views(), managed=False)} == {"keys"}
 
 
 def test_another_topology_of_the_same_servers_is_not_this_plan() -> None:
     other = build_plan(ClusterSpec(nodes=4, replicas=0), Site.assumed())
-    simulation = Simulation.of(other.nodes)
+    simulation = simulation_of(other.nodes)
     settle(other, simulation)
     faults = check_can_form(PLAN, simulation.views(), managed=False)
     assert {fault.node for fault in faults} == {"valkey1", "valkey2", "valkey3"}

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.simulated_formation import settle
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_external_plan, build_plan
 from valkey_bootstrap.planning.failure_domains import FailureDomain
@@ -50,14 +51,14 @@ PLAN = make_plan(4, 1)
 
 
 def formed(plan: Plan = PLAN) -> Simulation:
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     settle(plan, simulation)
     return simulation
 
 
 def run(simulation: Simulation, *steps: Step) -> Simulation:
     for step in steps:
-        simulation.run(step)
+        run_step(simulation, step)
     return simulation
 
 
@@ -70,7 +71,7 @@ def command_strings(steps: tuple[Step, ...]) -> list[str]:
 
 
 def test_blank_nodes_get_epochs_and_slots_and_meet_nobody_yet() -> None:
-    assert command_strings(pending_steps(Simulation.of(PLAN.nodes))) == [
+    assert command_strings(pending_steps(simulation_of(PLAN.nodes))) == [
         "valkey0 CLUSTER SET-CONFIG-EPOCH 3",
         "valkey1 CLUSTER SET-CONFIG-EPOCH 4",
         "valkey2 CLUSTER SET-CONFIG-EPOCH 1",
@@ -83,7 +84,7 @@ def test_blank_nodes_get_epochs_and_slots_and_meet_nobody_yet() -> None:
 @pytest.mark.parametrize("data", ["", "key"])
 def test_a_new_server_is_only_reset_without_data(data: str) -> None:
     """It may have loaded a file that its user put there."""
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     if data:
         simulation.put("valkey0", data, "v")
     simulation.follow_placeholder("valkey0")
@@ -91,13 +92,13 @@ def test_a_new_server_is_only_reset_without_data(data: str) -> None:
 
 
 def test_no_nodes_meet_while_one_has_no_epoch() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     run(simulation, *[step for step in pending_steps(simulation) if step.node != "valkey3"])
     assert pending_steps(simulation) == (SetEpoch("valkey3", 2),)
 
 
 def test_then_all_meet_and_then_replicas_attach() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     run(simulation, *pending_steps(simulation))
     meetings = pending_steps(simulation)
     pairs = [(step.node, step.peer) for step in meetings if isinstance(step, Meet)]
@@ -134,7 +135,7 @@ def test_two_nodes_of_which_only_one_knows_the_other_meet_again() -> None:
 
 def test_large_clusters_are_introduced_by_hubs() -> None:
     plan = make_plan(MAX_MESH_NODES + 2, 0)
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     run(simulation, *pending_steps(simulation, plan))
     meetings = [step for step in pending_steps(simulation, plan) if isinstance(step, Meet)]
     assert {step.node for step in meetings} == {node.name for node in plan.nodes[:HUBS]}
@@ -145,7 +146,7 @@ def test_large_clusters_are_introduced_by_hubs() -> None:
 
 
 def test_a_primary_whose_first_write_did_not_count_advances_its_offset_once_it_has_a_replica() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     settle(PLAN, simulation)
     assert not [step for step in pending_steps(simulation) if isinstance(step, AdvanceOffset)]
     for node in simulation.nodes.values():
@@ -154,7 +155,7 @@ def test_a_primary_whose_first_write_did_not_count_advances_its_offset_once_it_h
 
 
 def test_servers_that_are_not_blank_get_no_first_write() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     simulation.put("valkey0", "key", "value")
     simulation.set_epoch("valkey1", 7)
     assert not [step for step in pending_steps(simulation) if "FLUSH" in step.command]
@@ -172,14 +173,14 @@ def test_names_are_met_by_the_address_that_they_resolved_to() -> None:
     ]
     plan = build_external_plan(members, 0, ServerInfo("valkey", (9, 1, 0), ""))
     assert plan.nodes[0].addresses == external_addresses(Address("localhost", 7000), "127.0.0.1")
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     run(simulation, *pending_steps(simulation, plan))
     assert command_strings(pending_steps(simulation, plan)) == ["localhost:7000 CLUSTER MEET 127.0.0.1 7001"]
 
 
 @pytest.mark.parametrize("view", [PollFailure("cannot be reached"), NodeView("", "valkey", (9, 1, 0))])
 def test_nothing_is_done_while_a_node_cannot_be_evaluated(view: PollFailure | NodeView) -> None:
-    views = dict(Simulation.of(PLAN.nodes).views())
+    views = dict(simulation_of(PLAN.nodes).views())
     views["valkey3"] = view
     assert next_steps(Goal(PLAN.nodes), views).steps == ()
 
@@ -189,7 +190,7 @@ def test_a_formed_cluster_is_left_alone() -> None:
 
 
 def test_slots_that_are_served_elsewhere_are_not_given_again() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     simulation.add_slots("valkey1", [(0, 99), (8192, 9000)])
     given_slots = {step for step in pending_steps(simulation) if isinstance(step, AddSlots)}
     assert given_slots == {AddSlots("valkey0", ((100, 8191),)), AddSlots("valkey1", ((9001, 16383),))}
@@ -306,7 +307,7 @@ def test_the_old_id_of_a_lost_replica_is_forgotten_before_it_is_attached_again()
 
 
 def test_a_node_that_was_lost_while_forming_gets_its_planned_epoch_again() -> None:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     run(simulation, *pending_steps(simulation))
     run(simulation, *pending_steps(simulation))
     simulation.lose("valkey2")

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.simulated_formation import settle
+from tests.support.step_simulation import run_step, simulation_of
 from valkey_bootstrap import ClusterSpec, Site
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Shard, make_layout
@@ -21,7 +22,7 @@ from valkey_bootstrap.testing.simulation import Simulation
 def formed(nodes: int = 7, replicas: int = 1) -> tuple[Plan, Simulation]:
     spec = ClusterSpec(nodes=nodes, replicas=replicas, runtime="process")
     plan = build_plan(spec, Site.assumed(spec))
-    simulation = Simulation.of(plan.nodes)
+    simulation = simulation_of(plan.nodes)
     settle(plan, simulation)
     return plan, simulation
 
@@ -42,7 +43,7 @@ def restore_roles(plan: Plan, simulation: Simulation) -> int:
             return rounds
         assert sum(isinstance(step, Failover) for step in steps) <= 1
         for step in steps:
-            simulation.run(step)
+            run_step(simulation, step)
         simulation.gossip()
     pytest.fail("it never ended")
 
@@ -125,7 +126,7 @@ def test_the_others_elect_the_replica_of_a_dead_primary_where_they_can(nodes: in
     )
     (step,) = forced(plan, simulation.views()).steps
     assert step == (Failover(replica, forced=True) if elected else TakeOver(replica))
-    simulation.run(step)
+    run_step(simulation, step)
     assert forced(plan, simulation.views()).done, "the dead primary is not forgotten"
 
 
@@ -194,7 +195,7 @@ def test_a_node_with_keys_does_not_become_a_replica() -> None:
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         assert not any(isinstance(step, Replicate) for step in steps)
         for step in steps:
-            simulation.run(step)
+            run_step(simulation, step)
 
 
 def test_a_node_that_others_reach_is_not_given_up() -> None:

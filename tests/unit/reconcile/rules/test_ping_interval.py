@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.support.simulated_formation import settle
+from tests.support.step_simulation import simulation_of
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -22,13 +23,12 @@ from valkey_bootstrap.reconcile.rules.ping_interval import (
     select_pingers,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView
-from valkey_bootstrap.testing.simulation import Simulation
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 
 
 def formed() -> dict[str, NodeView]:
-    simulation = Simulation.of(PLAN.nodes)
+    simulation = simulation_of(PLAN.nodes)
     settle(PLAN, simulation)
     views = simulation.views()
     return {name: view for name, view in views.items() if isinstance(view, NodeView)}
