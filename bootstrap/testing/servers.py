@@ -19,6 +19,8 @@ from valkey_bootstrap.reconcile.connections.base import (
     Reply,
     ServerError,
     Unreachable,
+    convert_strings,
+    decode_reply,
     escape_reply,
 )
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
@@ -201,7 +203,7 @@ class FakeClient(NodeClient):
         return "OK"
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
-        decoded = [tuple(_decode_arg(arg) for arg in command) for command in commands]
+        decoded = [tuple(map(decode_reply, command)) for command in commands]
         return [_encode_reply(reply) for reply in await self.send(*decoded)]
 
     async def acknowledge(self) -> None:
@@ -212,13 +214,5 @@ class FakeClient(NodeClient):
         """Do nothing: there is no connection to close."""
 
 
-def _decode_arg(arg: str | bytes) -> str:
-    return arg if isinstance(arg, str) else arg.decode(errors="surrogateescape")
-
-
 def _encode_reply(reply: Reply) -> Reply:
-    if isinstance(reply, str):
-        return reply.encode(errors="surrogateescape")
-    if isinstance(reply, list):
-        return [_encode_reply(item) for item in reply]
-    return reply
+    return convert_strings(reply, str, lambda text: text.encode(errors="surrogateescape"))

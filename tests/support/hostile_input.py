@@ -89,15 +89,13 @@ def record(text: str) -> None:
     with suppress(ValueError):
         load_record(text, runtime="fuzz", directory="")
     with suppress(ValueError):
-        read_record({RECORD: text}, [], runtime="fuzz")
+        read_record({RECORD: text}, [])
     with suppress(ValueError):
-        read_record(None, [{RECORD: text}], runtime="fuzz")
+        read_record(None, [{RECORD: text}])
     with suppress(ValueError):
-        read_record(None, [{RECORD: text, MEMBER: text}], runtime="fuzz")
+        read_record(None, [{RECORD: text, MEMBER: text}])
     with suppress(ValueError):
-        read_record(
-            {RECORD: text}, [{MEMBER: text}], runtime="fuzz", record_volumes=[{GENERATION: text[:4], RECORD: text}]
-        )
+        read_record({RECORD: text}, [{MEMBER: text}], record_volumes=[{GENERATION: text[:4], RECORD: text}])
 
 
 def specification(text: str) -> None:

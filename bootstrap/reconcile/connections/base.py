@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, get_args
+from typing import Any, AnyStr, Protocol, get_args
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.addressing import Address
@@ -52,10 +52,20 @@ Query = Callable[[Command], Awaitable[Reply]]
 
 def escape_reply(reply: Reply) -> Reply:
     """Return a reply with its control characters escaped, so that it is safe to print to a terminal."""
-    if isinstance(reply, str):
-        return escape_control_chars(reply)
+    return convert_strings(reply, str, escape_control_chars)
+
+
+def decode_reply(reply: Reply) -> Reply:
+    """Decode all bytes in a reply losslessly."""
+    return convert_strings(reply, bytes, lambda data: data.decode(errors="surrogateescape"))
+
+
+def convert_strings(reply: Reply, kind: type[AnyStr], convert: Callable[[AnyStr], str | bytes]) -> Reply:
+    """Convert each string of this kind in a reply, also in nested lists."""
+    if isinstance(reply, kind):
+        return convert(reply)
     if isinstance(reply, list):
-        return [escape_reply(item) for item in reply]
+        return [convert_strings(item, kind, convert) for item in reply]
     return reply
 
 

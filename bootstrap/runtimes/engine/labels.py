@@ -27,6 +27,9 @@ from valkey_bootstrap.runtimes.engine.connection import is_remote_engine
 from valkey_bootstrap.runtimes.migrations import migrate_node
 from valkey_bootstrap.runtimes.records import dump_record, load_record, node_document
 
+RUNTIME_KIND = "docker"
+"""The name of this kind of runtime."""
+
 CLUSTER = "valkey-bootstrap.cluster"
 """The cluster's name. All networks, containers and volumes of a cluster have this label."""
 NODE = "valkey-bootstrap.node"
@@ -80,12 +83,7 @@ def node_labels(network: Labels, node: PlannedNode) -> dict[str, str]:
 
 
 def read_record(
-    network: Labels | None,
-    members: Sequence[Labels],
-    *,
-    runtime: str,
-    record_volumes: Sequence[Labels] = (),
-    copy: str = "",
+    network: Labels | None, members: Sequence[Labels], *, record_volumes: Sequence[Labels] = (), copy: str = ""
 ) -> Record:
     """Read the record of a cluster from labels.
 
@@ -102,34 +100,34 @@ def read_record(
     """
     if record_volumes:
         text = max(record_volumes, key=generation_of).get(RECORD, "")
-        record = load_record(text, runtime=runtime, directory="")
+        record = load_record(text, runtime=RUNTIME_KIND)
     elif network is not None:
-        record = _record_with_added_nodes(network.get(RECORD, ""), members, runtime)
+        record = _record_with_added_nodes(network.get(RECORD, ""), members)
     else:
-        record = _record_from_members(members, runtime)
+        record = _record_from_members(members)
     if copy and not record_volumes:
         with suppress(ValueError):
-            copied = load_record(copy, runtime=runtime, directory="")
+            copied = load_record(copy, runtime=RUNTIME_KIND)
             if copied.created_at == record.created_at:
                 record = copied
     return replace(record, orphan=owners.is_orphan(record.name, record.owner, is_remote=is_remote_engine))
 
 
-def _record_with_added_nodes(text: str, members: Sequence[Labels], runtime: str) -> Record:
+def _record_with_added_nodes(text: str, members: Sequence[Labels]) -> Record:
     """Return the network's record, extended with the nodes that were added later.
 
     The record volume is gone, so only the labels of these nodes show that they belong to the cluster.
     """
-    record = load_record(text, runtime=runtime, directory="")
+    record = load_record(text, runtime=RUNTIME_KIND)
     known = {node.name for node in record.nodes}
     added = [_parse_member(labels) for labels in members if MEMBER in labels and labels.get(NODE) not in known]
     if not added:
         return record
     document = json.loads(text)
-    return _recounted_record(document, [*document["nodes"], *added], runtime)
+    return _recounted_record(document, [*document["nodes"], *added])
 
 
-def _record_from_members(members: Sequence[Labels], runtime: str) -> Record:
+def _record_from_members(members: Sequence[Labels]) -> Record:
     document = json.loads(members[0].get(RECORD, "null"))
     if not isinstance(document, dict):
         raise ValueError("its labels contain no record")
@@ -138,14 +136,14 @@ def _record_from_members(members: Sequence[Labels], runtime: str) -> Record:
     if isinstance(document.get("spec"), dict):
         node_count = document["spec"]["nodes"]
     if isinstance(node_count, int) and any(_index_of(node) >= node_count for node in nodes if not node["sentinel"]):
-        return _recounted_record(document, nodes, runtime)
+        return _recounted_record(document, nodes)
     # Some nodes may be missing, since their containers and volumes were pruned. They are planned again.
-    return _merge_node_entries(document, nodes, runtime)
+    return _merge_node_entries(document, nodes)
 
 
-def _recounted_record(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
+def _recounted_record(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]]) -> Record:
     """Reconstruct the record of a cluster whose nodes changed after creation, recounting nodes and replicas."""
-    record = _merge_node_entries({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes, runtime)
+    record = _merge_node_entries({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes)
     replicas = fewest_replicas({node.name: node.primary for node in record.nodes})
     requested = record.spec["replicas"]
     if isinstance(requested, int):
@@ -153,14 +151,14 @@ def _recounted_record(document: Mapping[str, Any], nodes: Sequence[dict[str, Any
     return replace(record, spec={**record.spec, "replicas": replicas, "extra_replica_of": []})
 
 
-def _merge_node_entries(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
+def _merge_node_entries(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]]) -> Record:
     """Build a record from node entries, which were written at different times and may conflict.
 
     If two nodes claim a slot, the one with the higher index keeps it, because it is usually newer. A replica is
     reassigned if its primary is recorded as a replica or was removed. Nodes with data keep their actual slots and
     primaries when they start, regardless of the record.
     """
-    record = load_record(json.dumps({**document, "nodes": sorted(nodes, key=_index_of)}), runtime=runtime, directory="")
+    record = load_record(json.dumps({**document, "nodes": sorted(nodes, key=_index_of)}), runtime=RUNTIME_KIND)
     primaries = [node.name for node in record.nodes if node.role == "primary"]
     invalid_primaries = {node.primary for node in record.nodes} - {None, *primaries}
     node_count = record.spec["nodes"]

@@ -21,6 +21,7 @@ from docker.errors import NotFound
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.engine.connection import is_remote_engine
+from valkey_bootstrap.runtimes.engine.inventory import find_volume
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 LOCK_ID_LABEL = "valkey-bootstrap.claim"
@@ -42,7 +43,7 @@ def acquire(api: APIClient, name: str) -> str:
             labels = {LOCK_ID_LABEL: token, OWNER_LABEL: owner}
             created = api.create_volume(lock_volume_name(name), labels=labels)
             # The reply has no labels if the volume predates the last engine restart.
-            volume = created if _token_of(created) == token else _inspect_lock(api, name)
+            volume = created if _token_of(created) == token else find_volume(api, lock_volume_name(name))
             if volume is None:
                 continue  # released just now
             if _token_of(volume) == token:
@@ -81,7 +82,7 @@ def release(api: APIClient, name: str, token: str) -> None:
     # If the engine is unreachable, the volume remains, but the lock is treated as abandoned: by this process because
     # the token is no longer in `_held_tokens`, and by others once this process exits.
     with suppress(BootstrapError), engine_errors(f"unlock the cluster {name}"), suppress(NotFound):
-        volume = _inspect_lock(api, name)
+        volume = find_volume(api, lock_volume_name(name))
         if volume is not None and _token_of(volume) == token:
             api.remove_volume(lock_volume_name(name))
 
@@ -89,14 +90,6 @@ def release(api: APIClient, name: str, token: str) -> None:
 def lock_volume_name(name: str) -> str:
     """Return the name of the lock volume. It cannot collide with the name of a node's volume."""
     return f"valkey-bootstrap.claim.{name}"
-
-
-def _inspect_lock(api: APIClient, name: str) -> dict[str, Any] | None:
-    try:
-        volume: dict[str, Any] = api.inspect_volume(lock_volume_name(name))
-    except NotFound:
-        return None
-    return volume
 
 
 def _token_of(volume: dict[str, Any]) -> str:

@@ -199,7 +199,7 @@ def test_pruned_containers_are_planned_again_as_they_were():
     planned = plan(QUEUE, runtime="docker")
     network = labels.network_labels(planned, created_at="", owner={})
     left = [labels.node_labels(network, planned.nodes[index]) for index in (1, 4)]
-    record = labels.read_record(None, left, runtime="docker")
+    record = labels.read_record(None, left)
     assert (
         build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.retained_choices).nodes
         == planned.nodes

@@ -88,7 +88,7 @@ def test_the_labels_of_nodes_may_have_different_formats():
         {RECORD: json.dumps(document), NODE: node["name"], MEMBER: json.dumps(node)}
         for document, node in [(current, current["nodes"][2]), (old, old["nodes"][0]), (old, old["nodes"][1])]
     ]
-    assert read_record(None, members, runtime="docker").nodes == load(old).nodes
+    assert read_record(None, members).nodes == load(old).nodes
 
 
 @pytest.mark.parametrize(

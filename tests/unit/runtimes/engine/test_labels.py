@@ -79,10 +79,10 @@ def test_a_network_and_its_containers_have_the_same_record(asked: dict[str, Any]
     network, containers = labels_of(planned)
     wanted = expected(planned)
     wanted = replace(wanted, spec={**wanted.spec, **asked})
-    assert read_record(network, containers, runtime="docker") == wanted
-    assert read_record(network, [], runtime="docker") == wanted
+    assert read_record(network, containers) == wanted
+    assert read_record(network, []) == wanted
     # Sorted by name, the order is web1-0, web1-1, web1-10, web1-11, web1-2 ...
-    assert read_record(None, sorted(containers, key=lambda each: each[NODE]), runtime="docker") == wanted
+    assert read_record(None, sorted(containers, key=lambda each: each[NODE])) == wanted
 
 
 def test_a_record_keeps_choices_that_could_be_different_today() -> None:
@@ -90,7 +90,7 @@ def test_a_record_keeps_choices_that_could_be_different_today() -> None:
     assert planned.announcement is not None
     assert (planned.announcement.strategy, planned.announcement.gateway) == ("host-name", "127.0.0.1")
     network, _ = labels_of(planned)
-    kept = read_record(network, [], runtime="docker").retained_choices
+    kept = read_record(network, []).retained_choices
     taken = replace(SITE, names={}, engine=Engine("desktop", "28.0.0", "me.lan", ("172.28.0.0/15",)))
     assert build_plan(planned.spec, taken, retained=kept).nodes == planned.nodes
 
@@ -115,7 +115,7 @@ def test_only_the_network_has_the_record_of_all_nodes() -> None:
 def test_the_remaining_containers_give_a_record() -> None:
     planned = plan()
     _, containers = labels_of(planned)
-    record = read_record(None, [containers[7], containers[2]], runtime="docker")
+    record = read_record(None, [containers[7], containers[2]])
     assert [(node.name, node.primary) for node in record.nodes] == [("web1-2", None), ("web1-7", "web1-0")]
     assert record.network == planned.network
     assert record.base_port == 6379
@@ -133,7 +133,7 @@ def test_an_owner_that_is_gone_makes_an_orphan() -> None:
         (here | {"pid": 2**22 + 1, "machine": f"{platform.node()} pid:[1]"}, False),
     ]:
         network, containers = labels_of(plan(), owner=owner)
-        for record in (read_record(network, [], runtime="docker"), read_record(None, containers, runtime="docker")):
+        for record in (read_record(network, []), read_record(None, containers)):
             assert (record.owner, record.orphan) == (owner, orphan)
     assert here["pid"] == os.getpid()
 
@@ -142,7 +142,7 @@ def grown(original: Plan) -> Plan:
     """With a further replica of the first node, and without the last node."""
     network, _ = labels_of(original)
     nodes = (*original.nodes[:-1], member(13, 7000, "vm", primary=original.nodes[0].name, cluster=original.name))
-    kept = replace(read_record(network, [], runtime="docker").retained_choices, nodes=nodes)
+    kept = replace(read_record(network, []).retained_choices, nodes=nodes)
     return build_plan(with_node_counts(original.spec, nodes), SITE, retained=kept)
 
 
@@ -156,7 +156,7 @@ def test_the_latest_renewal_of_a_record_counts() -> None:
     there = [renewal(original, 9), renewal(grown(original), 10)]
     for order in (there, there[::-1]):
         for of_network in (network, None):
-            record = read_record(of_network, members, runtime="docker", record_volumes=order)
+            record = read_record(of_network, members, record_volumes=order)
             assert identity_of_nodes(record.nodes) == identity_of_nodes(grown(original).nodes)
 
 
@@ -166,15 +166,15 @@ def test_a_renewal_without_a_number_is_rejected(generation: Any) -> None:
     labels = {**renewal(original, 1), GENERATION: generation}
     there = [{key: value for key, value in labels.items() if value is not ...}, renewal(original, 1)]
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record(labels_of(original)[0], [], runtime="docker", record_volumes=there)
+        read_record(labels_of(original)[0], [], record_volumes=there)
 
 
 def test_new_nodes_are_found_by_their_own_labels_if_the_new_record_is_gone() -> None:
     original = plan()
     network, members = labels_of(original)
     newcomer = node_labels(network, grown(original).nodes[-1])
-    for there in (read_record(network, [*members[1:], newcomer], runtime="docker"),
-                  read_record(None, [newcomer, *members], runtime="docker")):  # fmt: skip
+    for there in (read_record(network, [*members[1:], newcomer]),
+                  read_record(None, [newcomer, *members])):  # fmt: skip
         assert [node.index for node in there.nodes] == [*range(12), 13]
         assert (there.spec["nodes"], there.spec["replicas"]) == (13, 1)
         again = build_plan(with_node_counts(original.spec, there.nodes), SITE, retained=there.retained_choices)
@@ -193,7 +193,7 @@ def test_a_record_made_from_parts_of_different_ages_does_not_contradict_itself(p
     larger = replace(original, spec=replace(original.spec, nodes=14))
     new = [node_labels(network_labels(larger, created_at=MADE, owner={}), node) for node in (new_primary, replica)]
     for of_network, there in [(network, new), (None, [*members, *new]), (None, [*new, *members])]:
-        record = read_record(of_network, there, runtime="docker")
+        record = read_record(of_network, there)
         again = build_plan(with_node_counts(original.spec, record.nodes), SITE, retained=record.retained_choices)
         assert again.nodes[12].slots == new_primary.slots
         assert again.layout.slots == SLOTS
@@ -202,7 +202,7 @@ def test_a_record_made_from_parts_of_different_ages_does_not_contradict_itself(p
 def test_a_record_made_from_parts_has_no_replica_of_a_removed_primary() -> None:
     network, members = labels_of(plan())
     newcomer = node_labels(network, member(13, 7000, "vm", primary="web1-7", cluster="web1"))
-    record = read_record(None, [newcomer, *members[2:]], runtime="docker")
+    record = read_record(None, [newcomer, *members[2:]])
     names = {node.name for node in record.nodes}
     assert record.spec["nodes"] == len(names) == len(members) - 1
     assert {node.primary for node in record.nodes} - {None} <= names
@@ -212,7 +212,7 @@ def test_a_newcomer_that_cannot_be_read_is_rejected() -> None:
     network, _ = labels_of(plan())
     for text in ("", "7", "[]", "{}"):
         with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-            read_record(network, [{CLUSTER: "web1", NODE: "web1-13", MEMBER: text}], runtime="docker")
+            read_record(network, [{CLUSTER: "web1", NODE: "web1-13", MEMBER: text}])
 
 
 def changed(text: str, **fields: Any) -> str:
@@ -236,7 +236,7 @@ GARBAGE: list[Any] = [
 @pytest.mark.parametrize("text", GARBAGE)
 def test_garbage_on_a_network_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record({CLUSTER: "web1", RECORD: text}, [], runtime="docker")
+        read_record({CLUSTER: "web1", RECORD: text}, [])
 
 
 @pytest.mark.parametrize("label", [RECORD, MEMBER])
@@ -244,9 +244,7 @@ def test_garbage_on_a_network_is_rejected(text: str) -> None:
 def test_garbage_on_a_container_is_rejected(label: str, text: str) -> None:
     _, containers = labels_of(plan())
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record(
-            None, [*containers[:3], {**containers[3], label: text}][:: -1 if label == RECORD else 1], runtime="x"
-        )
+        read_record(None, [*containers[:3], {**containers[3], label: text}][:: -1 if label == RECORD else 1])
 
 
 @pytest.mark.parametrize("label", [RECORD, MEMBER])
@@ -254,9 +252,9 @@ def test_a_label_that_is_missing_is_rejected(label: str) -> None:
     _, containers = labels_of(plan())
     bare = {key: value for key, value in containers[0].items() if key != label}
     with pytest.raises(ValueError, match="record"):
-        read_record(None, [bare, *containers[1:]], runtime="docker")
+        read_record(None, [bare, *containers[1:]])
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record({CLUSTER: "web1"}, containers, runtime="docker")
+        read_record({CLUSTER: "web1"}, containers)
 
 
 @pytest.mark.parametrize(
@@ -283,7 +281,7 @@ def test_a_label_that_is_missing_is_rejected(label: str) -> None:
 def test_a_corrupt_record_is_rejected(damage: dict[str, Any]) -> None:
     network, _ = labels_of(plan())
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record({**network, RECORD: changed(network[RECORD], **damage)}, [], runtime="docker")
+        read_record({**network, RECORD: changed(network[RECORD], **damage)}, [])
 
 
 @pytest.mark.parametrize(
@@ -296,11 +294,11 @@ def test_addresses_that_cannot_be_read_are_rejected(where: dict[str, Any]) -> No
     member = json.loads(containers[0][MEMBER])
     member["addresses"] = json.loads(changed(json.dumps(member["addresses"]), **where))
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record(None, [{**containers[0], MEMBER: json.dumps(member)}], runtime="docker")
+        read_record(None, [{**containers[0], MEMBER: json.dumps(member)}])
 
 
 @pytest.mark.parametrize("owner", [{"pid": "x", "started": 1.0}, {"started": 1.0}, 7, [1], {"pid": 1, "started": 1.0}])
 def test_an_owner_that_cannot_be_read_is_rejected(owner: Any) -> None:
     network, _ = labels_of(plan())
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record({**network, RECORD: changed(network[RECORD], owner=owner)}, [], runtime="docker")
+        read_record({**network, RECORD: changed(network[RECORD], owner=owner)}, [])
