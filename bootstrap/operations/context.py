@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Generic, Self, TypeVar, Unpack, cast
 
 import anyio
@@ -256,17 +255,8 @@ class OperationContext(Generic[D]):
 
     def fail_fast(self, stalls: StallDetector, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         """Abort the block with `NotConverged` if these nodes stall because of a permanent failure."""
-        return background_task(partial(self._fail_on_permanent_cause, names, stalls))
-
-    async def _fail_on_permanent_cause(self, names: Collection[str], stalls: StallDetector) -> None:
-        await stalls.wait_for_stall()
-        # Imported here, because most waits do not need the doctor.
-        from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
-
         summary = f'"{self.deployment.name}" cannot become ready'
-        # Without the container engine there is no diagnosis, but the nodes may still become ready.
-        with suppress(RuntimeUnavailable):
-            raise await wait_for_permanent_failure(self.deployment, self.all_clients, stalls, summary, names)
+        return abort_on_permanent_failure(self.deployment, self.all_clients, stalls, summary, names)
 
     async def _check_responding(self, views: Views) -> None:
         failures = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
@@ -377,6 +367,23 @@ class OperationContext(Generic[D]):
 
 
 ManagedContext = OperationContext[ManagedDeployment]
+
+
+def abort_on_permanent_failure(
+    cluster: Deployment, clients: Clients, stalls: StallDetector, summary: str, awaited: Collection[str] | None = None
+) -> AbstractAsyncContextManager[None]:
+    """Abort the block with the error of `wait_for_permanent_failure`, if there is one."""
+
+    async def watch() -> None:
+        await stalls.wait_for_stall()
+        # Imported here, because most waits do not need the doctor.
+        from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
+
+        # Without the container engine there is no diagnosis, but the nodes may still become ready.
+        with suppress(RuntimeUnavailable):
+            raise await wait_for_permanent_failure(cluster, clients, stalls, summary, awaited)
+
+    return background_task(watch)
 
 
 @asynccontextmanager

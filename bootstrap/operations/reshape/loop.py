@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 
 import anyio
 
-from valkey_bootstrap.concurrency import background_task
-from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
+from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import abort_on_permanent_failure
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_functions
 from valkey_bootstrap.operations.nodes.persistence import RDB, persist_to_disk
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
@@ -59,16 +58,6 @@ async def reach_goal(
             await _migrate_slots(cluster, loop, moves, options)
         extend_deadline()
 
-    async def watch_for_failure() -> None:
-        await loop.stalls.wait_for_stall()
-        # Imported here, because most changes do not need it.
-        from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
-
-        with suppress(RuntimeUnavailable):
-            raise await wait_for_permanent_failure(
-                cluster, clients, loop.stalls, f'the change to "{cluster.name}" cannot be completed'
-            )
-
     on_round = change_phases(goal, phases)
     loop = ReconcileLoop(
         clients,
@@ -80,8 +69,9 @@ async def reach_goal(
         remove_servers=remove_servers,
         on_progress=extend_deadline,
     )
+    summary = f'the change to "{cluster.name}" cannot be completed'
     with scope, phases:
-        async with background_task(watch_for_failure):
+        async with abort_on_permanent_failure(cluster, clients, loop.stalls, summary):
             return await loop.run(goal)
     message = f'the change to "{cluster.name}" has made no progress for {timeout:g} s'
     error = goal_timeout_error(cluster.command("doctor"), message, loop, goal)
