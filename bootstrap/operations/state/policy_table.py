@@ -95,16 +95,6 @@ _NEAREST_FAULT_HINTS = {
     "hold-slot": "use `failover`, which also sends clients to another server",
 }
 
-EXEMPT_COMMANDS: Mapping[str, str] = {
-    "run": "is `create`, and then `delete`",
-    "batch": "runs other commands",
-    "delete": "has to work in every state, also in one that cannot be read",
-    "form": "is for external servers, which have no record",
-    **dict.fromkeys(("call", "cli"), "sends what the user says, and takes no lock"),
-    **dict.fromkeys(("list", "status", "wait", "logs", "doctor", "export", "completion"), "changes nothing"),
-}
-"""The commands that the table does not cover, each with the reason."""
-
 SKIP_DATA_LOSS_CHECK: Mapping[str, str] = {
     **dict.fromkeys(("reset", "reset after attach"), "deletes all keys"),
     **dict.fromkeys(("kill", "freeze", "cut", "partition"), "may lose keys, as the real fault would"),

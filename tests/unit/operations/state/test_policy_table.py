@@ -6,7 +6,6 @@ from valkey_bootstrap import Conflict
 from valkey_bootstrap.cli.app import COMMANDS
 from valkey_bootstrap.operations.state.policy_table import (
     CLUSTER_ONLY_ROWS,
-    EXEMPT_COMMANDS,
     NODE_STARTS,
     POLICY_TABLE,
     SKIP_DATA_LOSS_CHECK,
@@ -14,6 +13,16 @@ from valkey_bootstrap.operations.state.policy_table import (
     admit_command,
 )
 from valkey_bootstrap.reconcile.rules.pending_state import Condition, PendingState
+
+EXEMPT_COMMANDS = {
+    "run": "is `create`, and then `delete`",
+    "batch": "runs other commands",
+    "delete": "has to work in every state, also in one that cannot be read",
+    "form": "is for external servers, which have no record",
+    **dict.fromkeys(("call", "cli"), "sends what the user says, and takes no lock"),
+    **dict.fromkeys(("list", "status", "wait", "logs", "doctor", "export", "completion"), "changes nothing"),
+}
+"""The commands that the table does not cover, each with the reason."""
 
 
 def pending_state(condition, subject=""):
