@@ -65,7 +65,7 @@ class ReconcileLoop:
 
     clients: Clients  # to all nodes of the goal, including the leaving ones
     reporter: Reporter
-    on_round: RoundCallback
+    on_round: RoundCallback = lambda _report, _todo, _steps: None
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should connect, if known
     tuner: PingTuner | None = None  # None leaves the settings unchanged
     tolerated_issues: Collection[HealthIssueKind] = ()  # may remain when the goal is reached

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import anyio
@@ -143,23 +144,19 @@ class AtomicMigrator:
     ids: Mapping[str, str]
     """Node name -> node id."""
     on_progress: JobProgressCallback
-    _current_move: SlotMove | None = None
 
     async def run(self, moves: Sequence[SlotMove]) -> None:
         """Run one job for each move.
 
         An error or a cancellation aborts the current job. The slots of earlier jobs stay on the target.
         """
-        try:
-            for number, move in enumerate(moves, 1):
-                self._current_move = move
-                prefix = f"job {number} of {len(moves)}, " if len(moves) > 1 else ""
+        for number, move in enumerate(moves, 1):
+            prefix = f"job {number} of {len(moves)}, " if len(moves) > 1 else ""
+            try:
                 await self._run_job(move, prefix)
-                self._current_move = None
-        except BaseException:
-            if self._current_move is not None:
-                await run_shielded(self._abort)
-            raise
+            except BaseException:
+                await run_shielded(partial(self._abort, move))
+                raise
 
     async def _run_job(self, move: SlotMove, prefix: str) -> None:
         source = move.source
@@ -223,33 +220,29 @@ class AtomicMigrator:
             ) from error
         return peer is not None and union((*peer.slots, *move.slots)) == union(peer.slots)
 
-    async def _abort(self) -> None:
+    async def _abort(self, move: SlotMove) -> None:
         """Cancel the current job unless it is about to succeed, and wait until it has ended on both servers.
 
         A server can only cancel all of its jobs together. This command runs one job at a time on each source.
         """
-        move = self._current_move
-        assert move is not None
         with anyio.move_on_after(CANCEL_SECONDS):
-            await run_per_node([move.source], self._cancel)
+            await run_per_node([move.source], partial(self._cancel, move))
             # The source tells the target that the job was cancelled.
-            await run_per_node([move.source, move.target], self._wait_until_ended)
+            await run_per_node([move.source, move.target], partial(self._wait_until_ended, move))
 
-    async def _cancel(self, node: str) -> None:
+    async def _cancel(self, move: SlotMove, node: str) -> None:
         # At the end of a job the source pauses writes, and the target takes ownership (`failover-paused`,
         # `failover-granted`). Cancelling at that point would let the source accept writes that are then lost.
-        if not any(job.state.startswith("failover-") for job in await self._running_jobs(node)):
+        if not any(job.state.startswith("failover-") for job in await self._running_jobs(move, node)):
             # A server without a running job replies with an error, which does not matter.
             await self.clients.run(node, ("CLUSTER", "CANCELSLOTMIGRATIONS"))
 
-    async def _wait_until_ended(self, node: str) -> None:
-        while await self._running_jobs(node):
+    async def _wait_until_ended(self, move: SlotMove, node: str) -> None:
+        while await self._running_jobs(move, node):
             await anyio.sleep(POLL_SECONDS)
 
-    async def _running_jobs(self, node: str) -> list[Migration]:
-        """Return the running jobs between the two nodes of the current move, as one of them lists them."""
-        move = self._current_move
-        assert move is not None
+    async def _running_jobs(self, move: SlotMove, node: str) -> list[Migration]:
+        """Return the running jobs between the two nodes of a move, as one of them lists them."""
         pair = (self.ids[move.source], self.ids[move.target])
         jobs = await _list_jobs(self.clients, node, lambda *_: None)
         return [job for job in jobs if not job.ended and (job.source, job.target) == pair]

@@ -196,7 +196,6 @@ class KeyMigrator:
     concurrency: int
     """The number of `KeyMigrator` objects that share the source, including this one."""
     _batch_size: int = INITIAL_BATCH_KEYS
-    _chunk: _SlotChunk | None = None
 
     async def run(self, chunks: Iterator[Sequence[int]]) -> None:
         """Move chunks of slots until none is left. Several `KeyMigrator` objects can share one iterator.
@@ -204,21 +203,19 @@ class KeyMigrator:
         After a cancellation, the current chunk gets `FINISH_SECONDS` to complete. Unfinished slots stay open, and
         usable by clients, until `finish_pending_moves` in `move_slots.py` completes them.
         """
-        try:
-            for chunk in chunks:
-                self._chunk = _SlotChunk(chunk)
-                await self._migrate_chunk(self._chunk)
-                self._chunk = None
-        except Exception:
-            raise
-        except BaseException:
-            await run_shielded(self._finish)
-            raise
+        for slots in chunks:
+            chunk = _SlotChunk(slots)
+            try:
+                await self._migrate_chunk(chunk)
+            except Exception:
+                raise
+            except BaseException:
+                await run_shielded(partial(self._finish, chunk))
+                raise
 
-    async def _finish(self) -> None:
-        if self._chunk is not None:
-            with anyio.move_on_after(FINISH_SECONDS), suppress(BootstrapError):
-                await self._migrate_chunk(self._chunk)
+    async def _finish(self, chunk: _SlotChunk) -> None:
+        with anyio.move_on_after(FINISH_SECONDS), suppress(BootstrapError):
+            await self._migrate_chunk(chunk)
 
     async def _migrate_chunk(self, chunk: _SlotChunk) -> None:
         if chunk.stage == "open":

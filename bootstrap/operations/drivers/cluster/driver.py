@@ -62,9 +62,9 @@ class ClusterDriver(ModeDriver):
         return await fail_over(ctx, ref)
 
     async def restore_plan(self, ctx: ManagedContext, views: Views | None) -> Views:
-        from valkey_bootstrap.operations.drivers.cluster.reset import ClusterRepair
+        from valkey_bootstrap.operations.drivers.cluster.reset import restore_cluster_plan
 
-        return await ClusterRepair(ctx).run(views)
+        return await restore_cluster_plan(ctx, views)
 
     async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
         claims = await read_claims(ctx.deployment.runtime, ctx.deployment.name, ctx.deployment.addresses)
