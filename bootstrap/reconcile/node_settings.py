@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.planning.settings import normalize_settings
@@ -43,6 +43,12 @@ async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dic
         return None
     # The reply for an unknown setting is an empty list.
     return {reply[0]: reply[1] for reply in replies if reply}
+
+
+async def read_settings_per_node(clients: Clients, keys: Collection[str]) -> SettingsByNode:
+    """Run `read_settings` on each node. Nodes that report none of the settings are omitted."""
+    by_node, _ = await run_per_node(clients.names, lambda name: read_settings(name, clients, keys))
+    return {name: values for name, values in by_node.items() if values}
 
 
 def settings_without_role(reply: Reply) -> dict[str, str]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext
@@ -29,7 +27,7 @@ from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats, selected_databases
-from valkey_bootstrap.reconcile.node_settings import read_settings
+from valkey_bootstrap.reconcile.node_settings import read_settings_per_node
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
 from valkey_bootstrap.text import plural
 
@@ -107,7 +105,7 @@ async def _build_cases(
     stats: KeyspaceStats, cluster: ManagedDeployment, clients: Clients, new: NewSettings
 ) -> list[ConfigChange]:
     """Return two cases per server: one with its current settings, and one with the settings of its next start."""
-    current, _ = await run_per_node(stats, partial(read_settings, clients=clients, keys=checked_settings()))
+    current = await read_settings_per_node(clients.only(stats), checked_settings())
     recorded = _recorded_case(cluster)
     selected: Mapping[str, set[int]] = {}
     if recorded.databases_setting in (*new.values, *new.unset):
@@ -115,7 +113,7 @@ async def _build_cases(
     cases = []
     for name, node_stats in stats.items():
         at_next_start = replace(recorded, node=name, usage=node_stats.usage, stopped=name not in cluster.record.running)
-        live = replace(at_next_start, settings=current.get(name) or recorded.settings, selected=selected.get(name, ()))
+        live = replace(at_next_start, settings=current.get(name, recorded.settings), selected=selected.get(name, ()))
         cases += [live, at_next_start]
     return cases or [recorded]
 

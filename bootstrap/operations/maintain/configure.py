@@ -9,7 +9,6 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any, NamedTuple
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
@@ -47,7 +46,7 @@ from valkey_bootstrap.planning.settings import (
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
-from valkey_bootstrap.reconcile.node_settings import read_settings
+from valkey_bootstrap.reconcile.node_settings import read_settings, read_settings_per_node
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 from valkey_bootstrap.redaction import REDACTED, escape_control_chars, is_secret_name, mask_secrets
@@ -378,12 +377,9 @@ async def _roll_back(
 
 
 async def _read_old_settings(before: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey) -> OldSettings:
-    running = survey.running
-    live, _ = await run_per_node(
-        running.names, partial(read_settings, clients=running, keys=request.keys - survey.immutable)
-    )
+    live = await read_settings_per_node(survey.running, request.keys - survey.immutable)
     run_ids = {name: view.run_id for name, view in survey.views.items()}
-    return OldSettings(before, run_ids, {name: values or {} for name, values in live.items()}, survey.immutable)
+    return OldSettings(before, run_ids, live, survey.immutable)
 
 
 async def _write_snapshots(before: ManagedContext, after: ManagedContext, survey: _ConfigSurvey) -> None:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.failure_domains import FailureDomain, new_outages
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.node_settings import read_settings
+from valkey_bootstrap.reconcile.node_settings import read_settings_per_node
 from valkey_bootstrap.text import listing, plural
 
 _MIN_REPLICAS = "min-replicas-to-write"
@@ -36,8 +34,8 @@ async def warn_of_refused_writes(replicas: int | None, when: str, clients: Clien
     """Warn if a primary with this few replicas refuses writes. `when` describes the period, for the message."""
     if replicas is None:
         return
-    values = await _query_setting(_MIN_REPLICAS, clients)
-    needed = max(map(int, values.values()), default=0)
+    settings = await read_settings_per_node(clients, [_MIN_REPLICAS])
+    needed = max((int(values[_MIN_REPLICAS]) for values in settings.values()), default=0)
     if needed > replicas:
         count = plural(replicas, "replica")
         reporter.warn(f"clients cannot write {when}: {_MIN_REPLICAS} is {needed}, but a primary will have {count}")
@@ -45,7 +43,8 @@ async def warn_of_refused_writes(replicas: int | None, when: str, clients: Clien
 
 async def warn_of_disabled_failover(replicas: Clients, reporter: Reporter) -> None:
     """Warn if any of these replicas is configured not to fail over when its primary is lost."""
-    disabled = [name for name, value in (await _query_setting(_NO_FAILOVER, replicas)).items() if value == "yes"]
+    settings = await read_settings_per_node(replicas, [_NO_FAILOVER])
+    disabled = [name for name, values in settings.items() if values[_NO_FAILOVER] == "yes"]
     if disabled:
         reporter.warn(f"{listing(disabled)} will not take over: {_NO_FAILOVER} is yes")
 
@@ -56,9 +55,3 @@ def warn_of_new_outages(
     """Warn if a cluster that survives the loss of any host or zone no longer would."""
     for outage in new_outages(before, after, domains):
         reporter.warn(f"after this change, {outage.as_warning()}")
-
-
-async def _query_setting(setting: str, clients: Clients) -> Mapping[str, str]:
-    """Return each node's current value of a setting. Nodes that do not report it are omitted."""
-    by_node, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=[setting]))
-    return {name: values[setting] for name, values in by_node.items() if values}

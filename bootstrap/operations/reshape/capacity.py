@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.operations.reshape.decision import Decision
@@ -17,7 +15,7 @@ from valkey_bootstrap.planning.slots import common, expand
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
-from valkey_bootstrap.reconcile.node_settings import read_settings
+from valkey_bootstrap.reconcile.node_settings import read_settings_per_node
 from valkey_bootstrap.reconcile.rules.capacity import KeyCounts, Overflow, find_overflows
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
 from valkey_bootstrap.text import MEGABYTE, megabytes, plural
@@ -34,9 +32,9 @@ async def check_connection_capacity(cluster: Deployment, decision: Decision, cli
     layout = decision.layout
     if len(layout.nodes) <= len(clients.names):
         return
-    current, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=["maxclients"]))
+    current = await read_settings_per_node(clients, ["maxclients"])
     most_replicas = max(len(shard.replicas) for shard in layout.shards)
-    cases = [ConfigChange(settings, len(layout.nodes), most_replicas) for settings in current.values() if settings]
+    cases = [ConfigChange(settings, len(layout.nodes), most_replicas) for settings in current.values()]
     for risk in find_risks(cases, ["maxclients"]):
         hint = f"first raise it: {config_command(cluster, 'maxclients', risk.suggested['maxclients'])}"
         raise Conflict(f"with {len(layout.nodes)} nodes, {risk.message}", code="no-room", hint=hint)

@@ -12,7 +12,7 @@ from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.node_settings import read_settings
+from valkey_bootstrap.reconcile.node_settings import read_settings, read_settings_per_node
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
 from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
@@ -207,12 +207,8 @@ class FillMemory(FaultKind):
         await self.clients.run_checked({name: [fill] for name in targets.names})
 
     async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
-        settings, _ = await run_per_node(running, lambda name: read_settings(name, self.clients, MEMORY_SETTINGS))
-        return [
-            name
-            for name, current in settings.items()
-            if current and not _has_fill_memory_settings(current, fault.undo.get(name, {}))
-        ]
+        settings = await read_settings_per_node(self.clients.only(running), MEMORY_SETTINGS)
+        return [name for name in settings if not _has_fill_memory_settings(settings[name], fault.undo.get(name, {}))]
 
     async def undo(self, fault: InjectedFault) -> None:
         commands: dict[str, list[Command]] = {}
