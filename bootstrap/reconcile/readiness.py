@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import aclosing
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed, log_hint
@@ -144,11 +145,8 @@ async def run_with_retries(commands: Sequence[Command], address: Address, connec
 
 
 async def _run_once(commands: Sequence[Command], address: Address, connect: Connect) -> Sequence[Reply]:
-    client = await connect(address)
-    try:
+    async with aclosing(await connect(address)) as client:
         return await client.run(*commands)
-    finally:
-        await client.aclose()
 
 
 async def _verify_write(commands: Sequence[Command], address: Address, connect: Connect) -> None:

@@ -12,6 +12,7 @@ from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
 from valkey_bootstrap.operations.state.policy_table import Intent
+from valkey_bootstrap.planning.server_config import persistence_disabled
 from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 
 
@@ -25,7 +26,7 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         running = [name for name in deployment.names if name in chosen & record.running]
         await rewrite_deleted_aof(ctx)
         await warn_of_unsaved_changes(ctx, ctx.clients.only(running), restarts=False)
-        if running and deployment.saves_nothing:
+        if running and persistence_disabled(deployment.spec.settings):
             reporter.warn("persistence is disabled: keys are lost unless a running replica has them")
         # The nodes that keep running may elect a replica.
         await await_aof_rewrites(ctx, await ctx.clients.only(ctx.running - chosen - ctx.state.lost_nodes).poll())

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from valkey_bootstrap.operations.nodes.unsaved_users import (
-    NodeUsers,
-    classify_change,
-    compare_users_per_node,
-    saved_users,
-)
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.operations.nodes.unsaved_users import NodeUsers, classify_change, compare_users, saved_users
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.users import AclRules
@@ -39,19 +35,12 @@ class User:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
-        return {
-            "name": self.name,
-            "enabled": self.enabled,
-            "passwords": self.passwords,
-            "permissions": self.permissions,
-            "by_hand": self.by_hand,
-            "differs": self.differs,
-        }
+        return asdict(self)
 
 
 async def list_users(cluster: ManagedDeployment, running: Clients) -> tuple[User, ...]:
     """Return the stored users and the users of running nodes. Manually changed users show their new rules."""
-    by_node, _ = await compare_users_per_node(cluster, running)
+    by_node, _ = await run_per_node(running.names, lambda name: compare_users(cluster, name, running))
     rules: dict[str, AclRules] = {}
     for users in by_node.values():
         rules = {**users.saved, **rules}

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
+from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.security.acl_file import render_acl_file
 from valkey_bootstrap.operations.security.rewritten_users import read_stored_users
@@ -75,19 +75,11 @@ async def compare_users(cluster: ManagedDeployment, node: str, clients: Clients)
     return NodeUsers(live, saved, written)
 
 
-async def compare_users_per_node(
-    cluster: ManagedDeployment, clients: Clients
-) -> tuple[dict[str, NodeUsers], Mapping[str, BootstrapError]]:
-    """Run `compare_users` on each node. Return the results, and the errors of the nodes that gave none."""
-    by_node, errors = await run_per_node(clients.names, lambda name: compare_users(cluster, name, clients))
-    return {name: by_node[name] for name in clients.names if name in by_node}, errors
-
-
 async def warn_of_lost_users(
     cluster: ManagedDeployment, stopping: Clients, reporter: Reporter, *, dry_run: bool = False
 ) -> None:
     """Warn about the user changes that servers lose when they stop. A dry run does not back them up."""
-    by_node, errors = await compare_users_per_node(cluster, stopping)
+    by_node, errors = await run_per_node(stopping.names, lambda name: compare_users(cluster, name, stopping))
     locked = sorted(name for name, error in errors.items() if error.code == "login-failed")
     if locked:
         reporter.warn(f"authentication fails on {listing(locked, 3)}: a manual password is lost unless it was saved")

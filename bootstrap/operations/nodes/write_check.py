@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 
 import anyio
@@ -19,9 +18,7 @@ _COUNT_REPLICAS_SECONDS = 1
 
 async def check_writes(ctx: OperationContext[D], views: Views) -> None:
     """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
-    exempt_user = ""
-    if ctx.deployment.runtime is None:
-        exempt_user = ctx.deployment.access.credentials.username or ""
+    exempt_user = "" if ctx.deployment.runtime else ctx.deployment.monitor_user
     attempt = 1
     while True:
         refused = await probe_writes(ctx.clients, views, exempt_user)
@@ -35,12 +32,9 @@ async def check_writes(ctx: OperationContext[D], views: Views) -> None:
 
 def _writes_refused_error(ctx: OperationContext[D], refused: Mapping[str, str]) -> NodeFailed:
     node, reason = next(iter(refused.items()))
-    doctor = ["valkey-bootstrap", "doctor", ctx.reporter.cluster]
-    if ctx.deployment.runtime is None:
-        doctor += ctx.deployment.access.credentials.flags
     return NodeFailed(
         f"all servers are running, but {node} rejects writes: {reason}",
         code="proof-failed",
         nodes={name: f"rejects writes: {reply}" for name, reply in refused.items()},
-        hint=f"see how to repair it: `{shlex.join(doctor)}`",
+        hint=f"see how to repair it: {ctx.deployment.command('doctor')}",
     )

@@ -9,6 +9,7 @@ from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.failure_domains import FailureDomain
+from valkey_bootstrap.planning.server_config import persistence_disabled
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes.base import ProbeOrigin
@@ -18,6 +19,7 @@ from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 def initial_evidence(deployment: Deployment) -> Evidence:
     """Return the evidence that is available before any node is queried."""
     evidence = Evidence() if deployment.discovery.cluster_mode else _initial_replication_evidence(deployment)
+    settings = deployment.spec.settings if isinstance(deployment, ManagedDeployment) else {}
     return replace(
         evidence,
         nodes={node.name: node.addresses for node in deployment.nodes},
@@ -28,8 +30,8 @@ def initial_evidence(deployment: Deployment) -> Evidence:
         network_removed=deployment.network_removed,
         lost_address=deployment.lost_address,
         needs_lost_address=deployment.needs_lost_address,
-        persistence_disabled=deployment.saves_nothing,
-        recorded_settings=deployment.spec.settings if isinstance(deployment, ManagedDeployment) else {},
+        persistence_disabled=persistence_disabled(settings),
+        recorded_settings=settings,
         recorded_replicas=deployment.spec.replicas_each if isinstance(deployment, ManagedDeployment) else None,
     )
 

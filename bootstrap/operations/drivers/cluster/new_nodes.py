@@ -46,7 +46,7 @@ async def read_cluster_users(clients: Clients, nodes: Mapping[str, NodeView]) ->
     if not users:
         with _explaining_refusal("new nodes"):
             raise errors[owners[0]]
-    return users[representative_node({name: users[name] for name in members if name in users})]
+    return users[representative_node(users)]
 
 
 @contextmanager
