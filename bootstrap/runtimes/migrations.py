@@ -53,6 +53,9 @@ _FAULTS_FILE = "faults"
 _LOADING_FILE = "filling"
 """The secret files in which format 1 had its injected faults, and a mark for partially loaded seed data."""
 
+_SERVER_DEFAULTS = {"cluster-migration-barrier": "1", "appendfsync": "everysec"}
+"""Earlier versions did not configure these for a cluster node. One that they started still has these values."""
+
 
 def migrate_record(document: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a record in the current format. Raises `ValueError` if it has a newer one."""
@@ -130,6 +133,11 @@ def with_state_files(recorded: StoredState, secrets: Mapping[str, bytes]) -> Sto
     if secrets.get(_LOADING_FILE):
         state = replace(state, loading=())
     return state
+
+
+def find_unconfigured(live: Mapping[str, str], requested: Collection[str]) -> set[str]:
+    """Return the settings of a running cluster node that may differ only because an earlier version started it."""
+    return {key for key, value in _SERVER_DEFAULTS.items() if live.get(key) == value and key not in requested}
 
 
 def password_as_stored(password: str | None, stored: Collection[str]) -> str | None:

@@ -33,6 +33,7 @@ from valkey_bootstrap.reconcile.rules.commands import COVERAGE, config_set
 from valkey_bootstrap.reconcile.rules.temporary_settings import confirmed_leftovers
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, responding_servers
 from valkey_bootstrap.redaction import is_secret_name
+from valkey_bootstrap.runtimes.migrations import find_unconfigured
 from valkey_bootstrap.text import listing
 
 _SIDE_EFFECT_SETTINGS = ("appendonly", "maxmemory", "repl-backlog-size")
@@ -103,6 +104,8 @@ async def find_manual_settings(
         explained = state.explained_settings(name)
         if "cluster-ping-interval" in live:
             explained.update(confirmed_leftovers(live, cluster.configured))
+        if cluster.discovery.cluster_mode:
+            explained.update(find_unconfigured(live, cluster.spec.settings))
         if COVERAGE in live and await _is_state_hidden(name, clients):
             explained.add(COVERAGE)
         explained.update(key for key, value in configured.items() if is_secret_name(key) or is_concealed(value))

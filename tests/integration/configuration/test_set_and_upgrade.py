@@ -23,6 +23,7 @@ from tests.support.prerequisites import find_server
 from tests.support.raw_client import ask, setting
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
+from valkey_bootstrap.planning import server_config
 
 pytestmark = pytest.mark.servers
 
@@ -346,12 +347,18 @@ def test_a_shell_completes_names(processes, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("key", "server_default", "configured"),
-    [("cluster-migration-barrier", "1", "1000"), ("appendfsync", "everysec", "no")],
+    ("key", "old", "new", "manual"),
+    [("cluster-migration-barrier", "1", "1000", "2"), ("appendfsync", "everysec", "no", "always")],
 )
-def test_the_default_of_the_server_counts_as_a_manual_change(processes, key, server_default, configured):
+def test_the_default_of_an_older_version_was_not_set_manually(processes, monkeypatch, key, old, new, manual):
+    for name in ("NO_REPLICA_MIGRATION", "DEFAULT_SETTINGS"):
+        settings = getattr(server_config, name)
+        monkeypatch.setattr(server_config, name, {other: value for other, value in settings.items() if other != key})
     blocking.create(**processes.spec(nodes=1))
-    processes.ok("cli", "CONFIG", "SET", key, server_default)
+    assert processes.ok("cli", "CONFIG", "GET", key).split() == [key, old]
+    processes.ok("set", "maxmemory=50mb")
+    assert processes.json("set")["by_hand"] == {}
+    processes.ok("cli", "CONFIG", "SET", key, manual)
     assert f"{key} was set manually" in processes.stderr("stop")
     processes.ok("start")
-    assert processes.ok("cli", "CONFIG", "GET", key).split() == [key, configured]
+    assert processes.ok("cli", "CONFIG", "GET", key).split() == [key, new]
