@@ -55,7 +55,7 @@ class Choice(NamedTuple):
 Listings = Mapping[Search, Listing]
 
 _Origin = Literal["explicit", "environment", "run", "implicit"]
-"""What selected a cluster: the command line or the `name` of its file, an environment variable, `run`, or nothing."""
+"""What selected a cluster: the command line or its file, only an environment variable, `run`, or nothing."""
 
 
 def choose_cluster(query: ClusterQuery, listings: Listings) -> Choice | Search:  # noqa: PLR0911 - one for each case
@@ -80,7 +80,9 @@ def choose_cluster(query: ClusterQuery, listings: Listings) -> Choice | Search: 
 
     # Case 3: the file has no name. It stands for the cluster that `create` or `run` makes of it.
     if query.file and not run:
-        return _choose_specified(query, listings, split_addresses(query.default or ClusterSpec().name), "implicit")
+        if query.default:
+            return _choose_specified(query, listings, split_addresses(query.default), "explicit")
+        return _choose_specified(query, listings, (ClusterSpec().name,), "implicit")
 
     # Case 4: a NODE is a full name or an address.
     if not all(node.isdecimal() for node in query.nodes):

@@ -51,6 +51,7 @@ SELECTIONS = [
     (f"{RUN_ELSEWHERE}; NAME=dev", "--config unnamed.toml", "tests", "tests", "tests"),
     ("create valkey", "--config unnamed.toml", "valkey", "valkey", "valkey"),
     ("create valkey; create a; NAME=a", "--config unnamed.toml", "a", "a", "a"),
+    ("repository one; create a; repository two; NAME=a", "--config ../unnamed.toml", "a", "a", "a"),
     ("create a; NAME=a", "--config a.toml", "a", "a", "a"),
     ("create a --state-root other; run --name a --state-root other", "--config a.toml", "a", "a", "a"),
     ("repository one; create valkey; repository two", "--config ../unnamed.toml", "valkey", ASKS, "valkey"),
@@ -227,6 +228,13 @@ def test_attach_without_a_name_takes_the_cluster_of_run(play):
     assert blocking.attach("a", state_root="own").name == "a"
     with pytest.raises(UsageError, match='"tests"'):
         blocking.attach(state_root="own")
+
+
+@pytest.mark.parametrize("name", ["my_cluster", "", "localhost:7000", "127.0.0.1:6379"])
+def test_no_cluster_has_an_invalid_name(command, play, name):
+    play("")
+    assert blocking.delete(name) is False
+    assert command.ok("list", "-q").split() == ["dev"]
 
 
 @pytest.mark.parametrize(("steps", "flags"), [("delete tests", ()), ("", ("--state-root", "own"))])

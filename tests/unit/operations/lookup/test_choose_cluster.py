@@ -70,7 +70,7 @@ SITUATIONS = {
     "a file against the variable": ({"file": NAMED_FILE, "default": "own"}, [DEV, OWN], [], f"{ASKS} " * 4),
     "a file against run": ({"file": NAMED_FILE, "run": TEMPORARY}, [DEV], [TESTS], f"{ASKS} " * 4),
     "a nameless file": ({"file": NAMELESS_FILE}, [DEV, FOREIGN], [], f"valkey valkey valkey {ASKS}"),
-    "a nameless file and the variable": ({"file": NAMELESS_FILE, "default": "dev"}, [DEV], [], "dev dev dev dev"),
+    "a nameless file and the variable": ({"file": NAMELESS_FILE, "default": "valkey"}, [FOREIGN], [], "valkey " * 4),
     "a nameless file under run": (
         {"file": NAMELESS_FILE, "default": "dev", "run": TEMPORARY}, [DEV], [TESTS], "run run run run",
     ),
