@@ -99,7 +99,7 @@ def build_external_plan(
         for index, (addresses, domain) in enumerate(ordered)
     ]
     nodes = with_epochs(assign_slots_and_replicas(unassigned, placement))
-    plan = Plan(spec, server, runtime="none", nodes=nodes, creations=(), arithmetic="", placement=())
+    plan = Plan(spec, server, runtime="none", nodes=nodes)
     return _with_python_warnings(_with_shard_summary(plan))
 
 
