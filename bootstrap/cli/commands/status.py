@@ -144,11 +144,12 @@ def _watch_status(ctx: ClusterCliContext) -> None:
 @options.output_options("text", "json")
 def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None:
     """Wait until all nodes respond and agree that the cluster is healthy. Nothing is changed."""
+    from valkey_bootstrap.operations.lookup.choose_cluster import specified_cluster
     from valkey_bootstrap.operations.observe.wait import wait_healthy
 
     reject_positional_count(flags["words"], nodes)
     ctx = ClusterCliContext(flags, purpose="show")
-    reporter = Reporter(",".join(ctx.query.clusters) or ctx.query.default, ctx.progress)
+    reporter = Reporter(specified_cluster(ctx.query), ctx.progress)
     # `Cluster.wait` has a fixed list of nodes. Here the cluster is looked up each time, since nodes may still join.
     result = ctx.run(lambda: wait_healthy(ctx.find_deployment, reporter, nodes=nodes, timeout=timeout, serving=serving))
     state = "is healthy" if result.healthy else result.discovery.serving

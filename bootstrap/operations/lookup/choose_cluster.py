@@ -108,6 +108,11 @@ def choose_cluster(query: ClusterQuery, listings: Listings) -> Choice | Search: 
     return _choose_only(query, search, listings[search])
 
 
+def specified_cluster(query: ClusterQuery) -> str:
+    """Return the cluster's name or addresses, if they are known without listing clusters. Otherwise ""."""
+    return choose_cluster(query, {}).name or ",".join(query.addresses)
+
+
 def _choose_specified(
     query: ClusterQuery, listings: Listings, refs: tuple[str, ...], origin: _Origin
 ) -> Choice | Search:

@@ -216,6 +216,22 @@ def test_only_a_command_that_shows_a_cluster_looks_outside_the_project(command, 
     assert ("does not belong to it" in command("status").stderr) == (expected == "dev")
 
 
+@pytest.mark.parametrize(
+    ("steps", "flags", "expected"),
+    [
+        ("create a", "-c a", "a"),
+        ("NAME=dev", "", "dev"),
+        ("create a", "--config a.toml", "a"),
+        ("create valkey", "--config unnamed.toml", "valkey"),
+        (RUN, "--config unnamed.toml", "tests"),
+    ],
+)
+def test_the_events_of_wait_name_the_cluster(command, play, steps, flags, expected):
+    play(steps)
+    events = command("wait", *flags.split(), "--progress", "json").stderr.splitlines()
+    assert {json.loads(event)["cluster"] for event in events} == {expected}
+
+
 def test_the_table_covers_every_command():
     covered = {line.split()[0] for line in DESTRUCTIVE + DESTRUCTIVE_WITH_NODE}
     assert covered | {"delete", "reset"} == set(COMMANDS) - HARMLESS
