@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -143,15 +144,15 @@ class _ClusterDeleter:
                 self.errors.append(error)
             else:
                 selections[selection.choice.name] = selection
-        missing = []
+        missing: defaultdict[Location, list[str]] = defaultdict(list)
         for selection in selections.values():
             try:
                 if not await self._delete(selection):
-                    missing.append(selection.choice)
+                    missing[selection.choice.search.location].append(selection.choice.name)
             except BootstrapError as error:
                 self.errors.append(error)
-        for choice in missing:
-            await self._explain_missing(query, choice.name, choice.search.location)
+        for location, names in missing.items():
+            await self._explain_missing(query, names, location)
 
     async def _delete(self, selection: Selection) -> bool:
         """Delete or preview one cluster, and return whether it existed."""
@@ -171,22 +172,23 @@ class _ClusterDeleter:
             self.deleted.append(_Deleted(name, found[0].record.discovery.noun if found else "cluster"))
         return existed
 
-    async def _explain_missing(self, query: ClusterQuery, name: str, location: Location) -> None:
-        """Add a note for a name that matches no cluster, or an error if it looks like a typo."""
+    async def _explain_missing(self, query: ClusterQuery, names: Sequence[str], location: Location) -> None:
+        """Add a note for each name that matches no cluster, or an error if it looks like a typo."""
         from valkey_bootstrap.operations.lookup.find import known_cluster
 
         inventory = await list_clusters(location.runtime, state_root=location.state_root)
         others = [known_cluster(listed.record) for listed in inventory.clusters]
-        error = unknown_name_error(query, name, others)
-        if find_similar_name(name, others):
-            self.errors.append(error)
-            return
-        note = f'There is no cluster "{name}": nothing to delete'
-        if others:
-            note += f" ({error.cli_hint})"
-        if inventory.skipped_engine:
-            note += f"; if it is in containers, first {inventory.skipped_engine.remedy}"
-        self.notes.append(note)
+        for name in names:
+            error = unknown_name_error(query, name, others)
+            if find_similar_name(name, others):
+                self.errors.append(error)
+                continue
+            note = f'There is no cluster "{name}": nothing to delete'
+            if others:
+                note += f" ({error.cli_hint})"
+            if inventory.skipped_engine:
+                note += f"; if it is in containers, first {inventory.skipped_engine.remedy}"
+            self.notes.append(note)
 
 
 async def _select(query: ClusterQuery) -> Selection:

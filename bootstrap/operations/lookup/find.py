@@ -56,7 +56,8 @@ async def select_cluster(
     """
     inventories = {Search(location): inventory for location, inventory in listed.items()}
     # Finding a cluster's project takes file reads, so it is skipped where it cannot matter.
-    if not (query.project or query.purpose == "delete"):
+    is_unnamed_deletion = query.purpose == "delete" and not query.clusters
+    if not (query.project or is_unnamed_deletion):
         is_outside_project = None
     listings = {search: await _describe(inventory, is_outside_project) for search, inventory in inventories.items()}
     while True:
