@@ -314,7 +314,10 @@ class OperationContext(Generic[D]):
         cluster = self.deployment
         assert isinstance(cluster, ManagedDeployment), "external servers have no record"
         assert not self.dry_run, "a dry run records nothing"
-        await record_state(cluster.runtime, cluster.name, stored)
+        if self.state.needs_storing:
+            await record_state(cluster.runtime, cluster.name, stored)
+        else:
+            await cluster.runtime.store_state(cluster.name, stored)
         self._shared.state = build_cluster_state(cluster, stored, has_commands=self.state.has_commands)
 
     async def _store_checked_state(self, cluster: Deployment) -> None:

@@ -116,6 +116,10 @@ def _migrate_owner(owner: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**current, "started": None}  # this matches no process
 
 
+def has_state_files(secrets: Mapping[str, bytes]) -> bool:
+    return bool(secrets.get(_FAULTS_FILE) or secrets.get(_LOADING_FILE))
+
+
 async def record_state(runtime: Runtime, cluster: str, state: StoredState) -> None:
     """Write the state to the record, and then empty the secret files that would override it."""
     await runtime.store_state(cluster, state)
