@@ -45,7 +45,7 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec_fields import SpecFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
-from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
+from valkey_bootstrap.reconcile.rules.views import Views, failed_polls
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
 from valkey_bootstrap.runtimes.migrations import record_state
@@ -259,7 +259,7 @@ class OperationContext(Generic[D]):
         return abort_on_permanent_failure(self.deployment, self.all_clients, stalls, summary, names)
 
     async def _check_responding(self, views: Views) -> None:
-        failures = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
+        failures = failed_polls(views)
         unreachable = {name for name, view in failures.items() if view.code in ("unreachable", "no-connection")}
         if unreachable and self.deployment.runtime is not None:
             from valkey_bootstrap.operations.observe.liveness import check_alive

@@ -37,6 +37,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     PollFailure,
     Views,
+    failed_polls,
     responding_servers,
 )
 from valkey_bootstrap.runtimes.port_probes import resolve
@@ -141,9 +142,7 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
     with reporter.phase("appear", "Waiting for the servers", "All servers are up", total=total) as phase:
         with anyio.move_on_after(deadline.remaining):
             while True:
-                failures = {
-                    name: view for name, view in (await clients.poll()).items() if isinstance(view, PollFailure)
-                }
+                failures = failed_polls(await clients.poll())
                 absent = {
                     name: view.reason for name, view in failures.items() if view.code in ("unreachable", *TIMEOUT_CODES)
                 }

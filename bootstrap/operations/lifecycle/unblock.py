@@ -9,7 +9,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment, require_record
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
-from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, failed_polls, responding_servers
 from valkey_bootstrap.runtimes.base import Record
 
 
@@ -54,7 +54,7 @@ async def unpause_writes(clients: Clients, views: Views) -> None:
 async def _kill_scripts(clients: Clients) -> Views:
     """Kill the scripts that keep servers busy, and return the views of the last poll."""
     views = await clients.poll_with_retries()
-    busy = [name for name, view in views.items() if isinstance(view, PollFailure) and view.code == "busy"]
+    busy = [name for name, view in failed_polls(views).items() if view.code == "busy"]
     if not busy:
         return views
     # The client of the script gets an error. If the server were killed, the client would send the script again.
@@ -67,7 +67,7 @@ def _find_hung_servers(views: Views) -> list[str]:
 
     If all servers reject the caller, for example because of a wrong password, the servers are not at fault.
     """
-    failures = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
+    failures = failed_polls(views)
     if len(failures) == len(views) and not any(view.code in ("busy", *TIMEOUT_CODES) for view in failures.values()):
         return []
     return [name for name, view in failures.items() if not view.loading]
