@@ -65,7 +65,7 @@ class AddSlots(Step):
 
 
 class SetSlotOwner(Step):
-    """Corrects whom a primary shows as the owner of a slot. Naming another node does not end an import."""
+    """Assigns a slot to a node in the configuration of one primary. Naming another node does not end an import."""
 
     prefix = "CLUSTER SETSLOT"
 
