@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple, TypeAlias
 
+from valkey_bootstrap.planning.server_versions import FIRST_VALKEY_RDB_VERSION
+
 MAGIC = re.compile(rb"(?:REDIS0|VALKEY)(\d{3})")
 """The signature at the start of an RDB file. The group captures the RDB version."""
 
@@ -60,16 +62,24 @@ class ValueType:
     SET_LISTPACK = 20
     STREAM_LISTPACKS_3 = 21
     HASH_2 = 22
+    PATH_HASH = 23
     HASH_METADATA = 24
     HASH_LISTPACK_EX = 25
     STREAM_LISTPACKS_4 = 26
     STREAM_LISTPACKS_5 = 27
     ARRAY = 28
+    HASH_TMPL_LP_REF = 30
+    HASH_TMPL_ARRAY_REF = 32
+    BITMAP = 33
+    SET_LISTPACK_EX = 34
+    SET_METADATA = 35
 
 
 class Opcode:
     """The record types other than keys: `RDB_OPCODE_...`."""
 
+    KEY_NO_EVICT = 241
+    HASH_TEMPLATE = 242
     SLOT_IMPORT_OR_KEY_METADATA = 243
     SLOT_INFO = 244
     FUNCTION = 245
@@ -85,8 +95,11 @@ class Opcode:
     EOF = 255
 
 
-EXPIRING_FIELDS = frozenset({ValueType.HASH_2, ValueType.HASH_METADATA, ValueType.HASH_LISTPACK_EX})
-"""The hash types whose fields have expiry times. Such a key disappears when its last field expires."""
+TEMPLATE_HASHES = {ValueType.HASH_TMPL_LP_REF: 29, ValueType.HASH_TMPL_ARRAY_REF: 31}
+"""The hashes whose field names are in a `HASH_TEMPLATE` record -> the type that includes them, for `RESTORE`."""
+
+NO_EVICT_VERSION = 17
+"""The RDB version of the first release that can protect a key from eviction."""
 
 RecordLayout: TypeAlias = "tuple[str | int | RecordLayout, ...]"
 """The fields of a record. Each is one of the five constants below, a size in bytes, or a `_repeated` layout."""
@@ -96,6 +109,7 @@ NUMBER = "number"
 SCORE_AS_STRING = "score"
 MODULE_DATA = "module"
 ARRAY_ELEMENTS = "array"
+_PAIR = (STRING, STRING)
 
 # The sizes of fixed-length fields, in bytes.
 _FLOAT = 4
@@ -126,8 +140,10 @@ def _stream_layout(*, numbers: int, group_numbers: int, consumer_times: int, rel
 _PRODUCERS: RecordLayout = (NUMBER, NUMBER, _repeated(STRING, _repeated(STRING, NUMBER, NUMBER)), NUMBER, NUMBER)
 """The state that a stream stores for `XADD IDMP`: two limits, each producer's entries, and two counters."""
 
-_STREAM_4: RecordLayout = (*_stream_layout(numbers=8, group_numbers=3, consumer_times=2), *_PRODUCERS)
+_STREAM_2 = _stream_layout(numbers=8, group_numbers=3, consumer_times=1)
+_STREAM_3 = _stream_layout(numbers=8, group_numbers=3, consumer_times=2)
 _STREAM_5: RecordLayout = (*_stream_layout(numbers=8, group_numbers=3, consumer_times=2, released=True), *_PRODUCERS)
+TEMPLATE_NAMES: RecordLayout = (_repeated(STRING),)
 
 
 class ValueFormat(NamedTuple):
@@ -135,6 +151,8 @@ class ValueFormat(NamedTuple):
 
     type_name: str
     layout: RecordLayout
+    since: int = 9  # the oldest RDB version with this type, whose encoding is the same in all later versions
+    expiring: str = ""  # its elements, if they have expiry times: the key disappears when the last one expires
 
 
 VALUE_FORMATS: dict[int, ValueFormat] = {
@@ -142,36 +160,41 @@ VALUE_FORMATS: dict[int, ValueFormat] = {
     ValueType.LIST: ValueFormat("list", (_repeated(STRING),)),
     ValueType.LIST_ZIPLIST: ValueFormat("list", (STRING,)),
     ValueType.LIST_QUICKLIST: ValueFormat("list", (_repeated(STRING),)),
-    ValueType.LIST_QUICKLIST_2: ValueFormat("list", (_repeated(NUMBER, STRING),)),
+    ValueType.LIST_QUICKLIST_2: ValueFormat("list", (_repeated(NUMBER, STRING),), since=10),
     ValueType.SET: ValueFormat("set", (_repeated(STRING),)),
     ValueType.SET_INTSET: ValueFormat("set", (STRING,)),
-    ValueType.SET_LISTPACK: ValueFormat("set", (STRING,)),
+    ValueType.SET_LISTPACK: ValueFormat("set", (STRING,), since=11),
+    ValueType.SET_LISTPACK_EX: ValueFormat("set", (_TIME, STRING), since=17, expiring="members"),
+    ValueType.SET_METADATA: ValueFormat("set", (_TIME, _repeated(NUMBER, STRING)), since=17, expiring="members"),
     ValueType.ZSET: ValueFormat("zset", (_repeated(STRING, SCORE_AS_STRING),)),
     ValueType.ZSET_2: ValueFormat("zset", (_repeated(STRING, _DOUBLE),)),
     ValueType.ZSET_ZIPLIST: ValueFormat("zset", (STRING,)),
-    ValueType.ZSET_LISTPACK: ValueFormat("zset", (STRING,)),
+    ValueType.ZSET_LISTPACK: ValueFormat("zset", (STRING,), since=10),
     ValueType.HASH: ValueFormat("hash", (_repeated(STRING, STRING),)),
     ValueType.HASH_ZIPMAP: ValueFormat("hash", (STRING,)),
     ValueType.HASH_ZIPLIST: ValueFormat("hash", (STRING,)),
-    ValueType.HASH_LISTPACK: ValueFormat("hash", (STRING,)),
-    ValueType.HASH_2: ValueFormat("hash", (_repeated(STRING, STRING, _TIME),)),
-    ValueType.HASH_METADATA: ValueFormat("hash", (_TIME, _repeated(NUMBER, STRING, STRING))),
-    ValueType.HASH_LISTPACK_EX: ValueFormat("hash", (_TIME, STRING)),
+    ValueType.HASH_LISTPACK: ValueFormat("hash", (STRING,), since=10),
+    ValueType.HASH_2: ValueFormat("hash", (_repeated(STRING, STRING, _TIME),), since=80, expiring="fields"),
+    ValueType.HASH_METADATA: ValueFormat("hash", (_TIME, _repeated(NUMBER, *_PAIR)), since=12, expiring="fields"),
+    ValueType.HASH_LISTPACK_EX: ValueFormat("hash", (_TIME, STRING), since=12, expiring="fields"),
+    **dict.fromkeys(TEMPLATE_HASHES, ValueFormat("hash", (), since=15)),  # the template determines the layout
+    ValueType.PATH_HASH: ValueFormat("pathhash", (_repeated(STRING, _repeated(*_PAIR)),), since=81),
     ValueType.STREAM_LISTPACKS: ValueFormat("stream", _stream_layout(numbers=3, group_numbers=2, consumer_times=1)),
-    ValueType.STREAM_LISTPACKS_2: ValueFormat("stream", _stream_layout(numbers=8, group_numbers=3, consumer_times=1)),
-    ValueType.STREAM_LISTPACKS_3: ValueFormat("stream", _stream_layout(numbers=8, group_numbers=3, consumer_times=2)),
-    ValueType.STREAM_LISTPACKS_4: ValueFormat("stream", _STREAM_4),
-    ValueType.STREAM_LISTPACKS_5: ValueFormat("stream", _STREAM_5),
-    ValueType.ARRAY: ValueFormat("array", (ARRAY_ELEMENTS,)),
+    ValueType.STREAM_LISTPACKS_2: ValueFormat("stream", _STREAM_2, since=10),
+    ValueType.STREAM_LISTPACKS_3: ValueFormat("stream", _STREAM_3, since=11),
+    ValueType.STREAM_LISTPACKS_4: ValueFormat("stream", (*_STREAM_3, *_PRODUCERS), since=13),
+    ValueType.STREAM_LISTPACKS_5: ValueFormat("stream", _STREAM_5, since=14),
+    ValueType.ARRAY: ValueFormat("array", (ARRAY_ELEMENTS,), since=14),
+    ValueType.BITMAP: ValueFormat("bitmap", (NUMBER, STRING), since=17),
     ValueType.MODULE: ValueFormat("", (NUMBER, MODULE_DATA)),
 }
+
+EXPIRING_TYPES = frozenset(kind for kind, value_format in VALUE_FORMATS.items() if value_format.expiring)
 
 _FIRST_UNSHARED_TYPE = 22
 """Starting at this type number, Valkey and Redis assign their numbers independently."""
 
-_VALKEY_TYPES = frozenset({ValueType.HASH_2})
-
-FULLY_KNOWN_VERSIONS = frozenset({*range(13), 80})
+FULLY_KNOWN_VERSIONS = frozenset({*range(13), 80, 81})
 """The RDB versions for which this module knows every value type."""
 
 
@@ -180,30 +203,8 @@ def value_formats(*, is_valkey: bool) -> dict[int, ValueFormat]:
     return {
         kind: value_format
         for kind, value_format in VALUE_FORMATS.items()
-        if kind < _FIRST_UNSHARED_TYPE or (kind in _VALKEY_TYPES) == is_valkey
+        if kind < _FIRST_UNSHARED_TYPE or (value_format.since >= FIRST_VALKEY_RDB_VERSION) == is_valkey
     }
-
-
-_MIN_VERSIONS = {
-    ValueType.HASH_LISTPACK: 10,
-    ValueType.ZSET_LISTPACK: 10,
-    ValueType.LIST_QUICKLIST_2: 10,
-    ValueType.STREAM_LISTPACKS_2: 10,
-    ValueType.SET_LISTPACK: 11,
-    ValueType.STREAM_LISTPACKS_3: 11,
-    ValueType.HASH_2: 80,
-    ValueType.HASH_METADATA: 12,
-    ValueType.HASH_LISTPACK_EX: 12,
-    ValueType.STREAM_LISTPACKS_4: 13,
-    ValueType.STREAM_LISTPACKS_5: 14,
-    ValueType.ARRAY: 14,
-}
-_BASELINE_VERSION = 9
-
-
-def min_rdb_version(kind: int) -> int:
-    """Return the oldest RDB version that supports a type. Its encoding is the same in all later versions."""
-    return _MIN_VERSIONS.get(kind, _BASELINE_VERSION)
 
 
 UNSUPPORTED_RECORDS = {
@@ -267,8 +268,3 @@ index, a tag and its value.
 MODULE_END = 0
 MODULE_FIELDS: dict[int, RecordLayout] = {1: (NUMBER,), 2: (NUMBER,), 3: (_FLOAT,), 4: (_DOUBLE,), 5: (STRING,)}
 """`MODULE_DATA` is a sequence of these fields, each prefixed with its `RDB_MODULE_OPCODE_...`, up to `MODULE_END`."""
-
-
-def type_name(kind: int) -> str:
-    """Return the name that `TYPE` reports for a value type, or "" for a module value."""
-    return VALUE_FORMATS[kind].type_name

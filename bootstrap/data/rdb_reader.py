@@ -64,6 +64,20 @@ class RdbReader(Generic[Content]):
         return stored, end
 
 
+_LISTPACK_HEADER_BYTES = 6
+_LISTPACK_13_BITS = 0xC0
+_LISTPACK_INTEGER_BYTES = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
+
+
+def first_listpack_number(listpack: bytes) -> int:
+    """Decode the first entry of a listpack, which must be a non-negative integer (`lpGet`)."""
+    first = listpack[_LISTPACK_HEADER_BYTES]
+    rest = listpack[_LISTPACK_HEADER_BYTES + 1 :]
+    if first in _LISTPACK_INTEGER_BYTES:
+        return int.from_bytes(rest[: _LISTPACK_INTEGER_BYTES[first]], "little")
+    return first if first < _LISTPACK_13_BITS else (first - _LISTPACK_13_BITS) << 8 | rest[0]
+
+
 _LZF_LONG_REFERENCE = 7
 """The length value in a control byte which means that the next byte must be added to it."""
 _LZF_LENGTH_BIAS = 2

@@ -16,36 +16,10 @@ from typing import IO
 
 import anycrc  # type: ignore[import-untyped]
 
+from valkey_bootstrap.data import rdb_format as rdb
 from valkey_bootstrap.data.mapped_file import AOF_HINT, MappedFile
-from valkey_bootstrap.data.rdb_format import (
-    ARRAY_ELEMENTS,
-    ARRAY_VALUES,
-    CHECKSUM_BYTES,
-    COMPRESSED_MAGIC,
-    EMPTY_VALUES,
-    FIRST_VERSION_WITH_CHECKSUM,
-    FOOTER_BYTES,
-    FULLY_KNOWN_VERSIONS,
-    HEADER_BYTES,
-    MAX_EMPTY_VALUE_BYTES,
-    MODULE_END,
-    MODULE_FIELDS,
-    NUMBER,
-    SCORE_AS_STRING,
-    SKIPPED_RECORDS,
-    STRING,
-    UNSUPPORTED_RECORDS,
-    VALUE_FORMATS,
-    VERSION_BYTES,
-    Opcode,
-    RecordLayout,
-    describe_record,
-    min_rdb_version,
-    module_type_name,
-    parse_rdb_version,
-    value_formats,
-)
-from valkey_bootstrap.data.rdb_reader import FOURTEEN_BITS, RdbReader
+from valkey_bootstrap.data.rdb_format import NUMBER, STRING, Opcode, RecordLayout, ValueType
+from valkey_bootstrap.data.rdb_reader import FOURTEEN_BITS, RdbReader, first_listpack_number
 from valkey_bootstrap.data.small_keys import FAST_PATH_MIN_BYTES, SmallKeys
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.site import parse_version
@@ -54,13 +28,13 @@ from valkey_bootstrap.planning.slots import SLOTS, key_slot
 _crc64: Callable[..., int] = anycrc.Model("CRC64-REDIS").calc
 """Computes the checksum of bytes. The optional second argument is the checksum of the preceding bytes."""
 
-_NO_CHECKSUM = bytes(CHECKSUM_BYTES)
+_NO_CHECKSUM = bytes(rdb.CHECKSUM_BYTES)
 """What servers write with `rdbchecksum no`."""
 
-DUMP_OVERHEAD = 1 + FOOTER_BYTES
+DUMP_OVERHEAD = 1 + rdb.FOOTER_BYTES
 """The bytes that `RESTORE` needs around a value: its type before it, and the footer after it."""
 
-_DUMP_VERSIONS = {kind: min_rdb_version(kind).to_bytes(VERSION_BYTES, "little") for kind in VALUE_FORMATS}
+_DUMP_VERSIONS = {kind: form.since.to_bytes(rdb.VERSION_BYTES, "little") for kind, form in rdb.VALUE_FORMATS.items()}
 """The oldest RDB version of each type, so that servers also accept values from snapshots in an unsupported version."""
 
 _EXPIRY_ENCODINGS = {Opcode.EXPIRETIME_MS: (8, 1), Opcode.EXPIRETIME: (4, 1000)}
@@ -68,6 +42,7 @@ _EXPIRY_ENCODINGS = {Opcode.EXPIRETIME_MS: (8, 1), Opcode.EXPIRETIME: (4, 1000)}
 
 _LONG_RUN_BYTES = 10_000
 _SINGLE_STRING = (STRING,)
+_NAMES_AS_STRINGS = b"\x01"  # tells `RESTORE` that a template follows as a count and that many field names
 _AOF_BASE_FIELDS = (b"aof-base", b"aof-preamble")
 """The aux fields that are 1 if the snapshot is the base of an AOF."""
 _FIRST_VERSION_WITH_SLOT_INFO = {b"valkey-ver": (8, 0, 0), b"redis-ver": (7, 4, 0)}
@@ -92,6 +67,7 @@ class Key:
         kind: the `ValueType` of its value.
         start: the position of the value in the file.
         end: the position after the value.
+        template: the field names that `RESTORE` needs before the value, for one of the `TEMPLATE_HASHES`.
     """
 
     database: int
@@ -100,6 +76,8 @@ class Key:
     kind: int
     start: int
     end: int
+    template: bytes
+    no_evict: bool
 
 
 def decode_expiry(stored: bytes, unit: int = 1) -> int:
@@ -109,8 +87,8 @@ def decode_expiry(stored: bytes, unit: int = 1) -> int:
 
 def encode_dump(kind: int, value: bytes) -> bytes:
     """Return the `RESTORE` payload for a value."""
-    body = b"%c%b%b" % (kind, value, _DUMP_VERSIONS[kind])
-    return body + _crc64(body).to_bytes(CHECKSUM_BYTES, "little")
+    body = b"%c%b%b" % (rdb.TEMPLATE_HASHES.get(kind, kind), value, _DUMP_VERSIONS[kind])
+    return body + _crc64(body).to_bytes(rdb.CHECKSUM_BYTES, "little")
 
 
 class UnsupportedData(UsageError):
@@ -131,11 +109,11 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
 
     def __init__(self, name: str, file: IO[bytes], *, only_database: int | None = None) -> None:
         super().__init__(name, file)
-        header = self.content[:HEADER_BYTES]
-        if header.startswith(COMPRESSED_MAGIC):
+        header = self.content[: rdb.HEADER_BYTES]
+        if header.startswith(rdb.COMPRESSED_MAGIC):
             hint = "save it again with `rdbcompression yes`, or pass the server's HOST:PORT"
             raise self._unsupported_error("uses whole-file compression, which this tool cannot read", hint)
-        self.rdb_version = parse_rdb_version(header)
+        self.rdb_version = rdb.parse_rdb_version(header)
         if not self.rdb_version:
             self.close()
             raise self.source_error("is not an RDB snapshot")
@@ -147,9 +125,10 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         self._would_list_slots = False
         self._lists_slots = False
         self._is_valkey = header.startswith(b"VALKEY")
-        self._types = value_formats(is_valkey=self._is_valkey)
-        self._checksum_bytes = CHECKSUM_BYTES if self.rdb_version >= FIRST_VERSION_WITH_CHECKSUM else 0
+        self._types = rdb.value_formats(is_valkey=self._is_valkey)
+        self._checksum_bytes = rdb.CHECKSUM_BYTES if self.rdb_version >= rdb.FIRST_VERSION_WITH_CHECKSUM else 0
         self._importing: set[int] = set()
+        self._templates: dict[int, slice] = {}
         self._checked_end = 0
         self._long_runs: dict[int, int] = {}
 
@@ -177,7 +156,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         if pos == self._checked_end:
             return True
         stored = self.content[pos + 1 : pos + 1 + self._checksum_bytes]
-        if pos < HEADER_BYTES or self.content[pos] != Opcode.EOF or len(stored) < self._checksum_bytes:
+        if pos < rdb.HEADER_BYTES or self.content[pos] != Opcode.EOF or len(stored) < self._checksum_bytes:
             return False
         if stored not in (b"", _NO_CHECKSUM) and stored != self._checksum(0, pos + 1):
             return False
@@ -188,20 +167,20 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         checksum = _crc64(before)
         for chunk in self.iter_chunks(start, end):
             checksum = _crc64(chunk, checksum)
-        return _crc64(after, checksum).to_bytes(CHECKSUM_BYTES, "little")
+        return _crc64(after, checksum).to_bytes(rdb.CHECKSUM_BYTES, "little")
 
     def iter_dump_chunks(self, key: Key) -> Iterator[bytes]:
         """Yield the same bytes as `encode_dump`, without holding them all in memory."""
-        kind = bytes([key.kind])
+        head = bytes([rdb.TEMPLATE_HASHES.get(key.kind, key.kind)]) + key.template
         version = _DUMP_VERSIONS[key.kind]
-        yield kind
+        yield head
         yield from self.iter_chunks(key.start, key.end)
-        yield version + self._checksum(key.start, key.end, before=kind, after=version)
+        yield version + self._checksum(key.start, key.end, before=head, after=version)
 
     def module_type(self, key: Key) -> str:
         """Return the type name of a module value."""
         module_id, _ = self._read_number(key.start)
-        return module_type_name(module_id)
+        return rdb.module_type_name(module_id)
 
     def read_keys(self) -> Iterator[Key | SmallKeys]:
         """Yield the keys to load. Raises `UsageError` on reaching corrupt data."""
@@ -217,18 +196,19 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             else:
                 self.other_databases[key.database] += len(key.kinds()) if isinstance(key, SmallKeys) else 1
 
-    def _read_records(self) -> Iterator[Key | SmallKeys]:
-        """Yield all keys. A key's database and expiry time come from the records that precede it."""
+    def _read_records(self) -> Iterator[Key | SmallKeys]:  # noqa: PLR0912 - a call per key would be slower
+        """Yield all keys. A key's database, expiry time and protection come from the records that precede it."""
         content = self.content
         known_types = self._types
         importing = self._importing
         is_large = len(content) >= FAST_PATH_MIN_BYTES
-        pos = HEADER_BYTES
+        pos = rdb.HEADER_BYTES
         database = 0
         expiry = 0
+        no_evict = False
         try:
             while (kind := content[pos]) != Opcode.EOF:
-                if is_large and not (expiry or importing) and (small := self._small_keys_at(pos, database)):
+                if is_large and not (expiry or no_evict or importing) and (small := self._small_keys_at(pos, database)):
                     pos = small.end
                     self.release_pages(pos)
                     yield small
@@ -237,17 +217,25 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
                 if kind in known_types:
                     name, start = self._read_string(pos)
                     layout = known_types[kind].layout
+                    template = b""
                     # Most values are one short string, for which the general path takes a third of the total time.
                     if layout == _SINGLE_STRING and content[start] < FOURTEEN_BITS:
                         pos = start + 1 + content[start]
+                    elif kind in rdb.TEMPLATE_HASHES:
+                        names, start, pos = self._read_template_hash(kind, start)
+                        template = _NAMES_AS_STRINGS + content[names]
                     else:
                         pos = self._skip(start, layout)
-                    is_empty = pos - start <= MAX_EMPTY_VALUE_BYTES and content[start:pos] in EMPTY_VALUES.get(kind, ())
+                    is_short = pos - start <= rdb.MAX_EMPTY_VALUE_BYTES
+                    is_empty = is_short and content[start:pos] in rdb.EMPTY_VALUES.get(kind, ())
                     if pos >= self._release_at:
                         self.release_pages(pos)
                     if not (is_empty or (importing and key_slot(name) in importing)):
-                        yield Key(database, name, expiry, kind, start, pos)
+                        yield Key(database, name, expiry, kind, start, pos, template, no_evict)
                     expiry = 0
+                    no_evict = False
+                elif kind == Opcode.KEY_NO_EVICT and not self._is_valkey:
+                    no_evict = True
                 elif kind in _EXPIRY_ENCODINGS:
                     size, unit = _EXPIRY_ENCODINGS[kind]
                     expiry = decode_expiry(content[pos : pos + size], unit)
@@ -260,6 +248,16 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         except LookupError as error:
             raise self._corruption_error(pos) from error
         self._check_end(pos)
+
+    def _read_template_hash(self, kind: int, pos: int) -> tuple[slice, int, int]:
+        """Return where the field names of a hash are, and the start and end of its values."""
+        if kind == ValueType.HASH_TMPL_LP_REF:
+            listpack, end = self._read_string(pos)
+            return self._templates[first_listpack_number(listpack)], pos, end
+        template_id, start = self._read_number(pos)
+        names = self._templates[template_id]
+        count, _ = self._read_number(names.start)
+        return names, start, self._skip(start, (STRING,) * count)
 
     def _small_keys_at(self, pos: int, database: int) -> SmallKeys | None:
         """Return the run of small keys at `pos`, if any. The ends of long runs are cached for the next pass."""
@@ -274,8 +272,8 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         """Return the position after a non-key record. An unknown layout is reported rather than guessed."""
         if kind == Opcode.SLOT_INFO:
             self._lists_slots = True
-        if kind in SKIPPED_RECORDS:
-            return self._skip(pos, SKIPPED_RECORDS[kind])
+        if kind in rdb.SKIPPED_RECORDS:
+            return self._skip(pos, rdb.SKIPPED_RECORDS[kind])
         if kind == Opcode.FUNCTION:
             code, pos = self._read_string(pos)
             self.functions.add(code)
@@ -284,12 +282,19 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             return self._read_aux_field(pos)
         if kind == Opcode.SLOT_IMPORT_OR_KEY_METADATA and self._is_valkey:
             return self._read_slot_import(pos)
-        has_checksum = self.content[-CHECKSUM_BYTES:] != _NO_CHECKSUM and self._checksum_bytes
-        may_be_intact = has_checksum or kind in UNSUPPORTED_RECORDS or self.rdb_version not in FULLY_KNOWN_VERSIONS
+        if kind == Opcode.HASH_TEMPLATE and not self._is_valkey:
+            template_id, start = self._read_number(pos)
+            pos = self._skip(start, rdb.TEMPLATE_NAMES)
+            self._templates[template_id] = slice(start, pos)
+            return pos
+        has_checksum = self.content[-rdb.CHECKSUM_BYTES :] != _NO_CHECKSUM and self._checksum_bytes
+        may_be_intact = (
+            has_checksum or kind in rdb.UNSUPPORTED_RECORDS or self.rdb_version not in rdb.FULLY_KNOWN_VERSIONS
+        )
         if not (may_be_intact and self.is_intact()):
             raise KeyError(kind)
         reason = (
-            f"has {describe_record(kind, is_valkey=self._is_valkey)} at byte {pos - 1}, which this tool cannot read"
+            f"has {rdb.describe_record(kind, is_valkey=self._is_valkey)} at byte {pos - 1}, which this tool cannot read"
         )
         # A running server sends the same format, so loading from one would not help.
         hint = "delete that data from a copy of the source, and load the copy; transfer such keys with DUMP and RESTORE"
@@ -322,7 +327,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             raise self._corruption_error(pos)
         end = pos + 1 + self._checksum_bytes
         self.trailing_bytes = 0 if _PADDING.fullmatch(self.content, end) else len(self.content) - end
-        if re.match(rb"\*\d+\r\n\$|#TS:\d", self.content[end : end + HEADER_BYTES * 2]):
+        if re.match(rb"\*\d+\r\n\$|#TS:\d", self.content[end : end + rdb.HEADER_BYTES * 2]):
             raise self.source_error("is an AOF: an RDB preamble followed by commands", AOF_HINT)
 
     def _skip(self, pos: int, layout: RecordLayout) -> int:
@@ -339,9 +344,9 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
                 for _ in range(count):
                     pos = self._skip(pos, part)
                     self.release_pages(pos)
-            elif part == SCORE_AS_STRING:
+            elif part == rdb.SCORE_AS_STRING:
                 pos = self._skip_score(pos)
-            elif part == ARRAY_ELEMENTS:
+            elif part == rdb.ARRAY_ELEMENTS:
                 pos = self._skip_array(pos)
             else:
                 pos = self._skip_module_data(pos)
@@ -363,12 +368,12 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         for _ in range(count):
             _index, pos = self._read_number(pos)
             kind, pos = self._read_number(pos)
-            pos = self._skip(pos, ARRAY_VALUES[kind])
+            pos = self._skip(pos, rdb.ARRAY_VALUES[kind])
             self.release_pages(pos)
         return pos
 
     def _skip_module_data(self, pos: int) -> int:
-        while self.content[pos] != MODULE_END:
-            pos = self._skip(pos + 1, MODULE_FIELDS[self.content[pos]])
+        while self.content[pos] != rdb.MODULE_END:
+            pos = self._skip(pos + 1, rdb.MODULE_FIELDS[self.content[pos]])
             self.release_pages(pos)
         return pos + 1

@@ -8,7 +8,7 @@ from itertools import islice
 
 from valkey_bootstrap.data.rdb_format import ValueType
 from valkey_bootstrap.data.small_keys import SmallKeys
-from valkey_bootstrap.data.snapshot import Snapshot
+from valkey_bootstrap.data.snapshot import Key, Snapshot
 from valkey_bootstrap.planning.slots import key_slot, key_slots
 
 _SAMPLE_SIZE = 5
@@ -37,6 +37,7 @@ class SnapshotSummary:
         largest: the size of the largest value, whose key is `largest_name`. `SmallKeys` are not considered.
         kinds: the keys per `ValueType`, except strings and module values.
         module_types: the keys per module type name.
+        no_evict: the keys that are protected from eviction.
     """
 
     keys: Counter[int] = field(default_factory=Counter)
@@ -45,6 +46,7 @@ class SnapshotSummary:
     largest_name: bytes = b""
     kinds: defaultdict[int, KeySample] = field(default_factory=lambda: defaultdict(KeySample))
     module_types: defaultdict[str, KeySample] = field(default_factory=lambda: defaultdict(KeySample))
+    no_evict: list[Key] = field(default_factory=list)
 
 
 def scan_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSummary:
@@ -65,6 +67,8 @@ def scan_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSumma
         if key.end - key.start > summary.largest:
             summary.largest = key.end - key.start
             summary.largest_name = key.name
+        if key.no_evict:
+            summary.no_evict.append(key)
         if key.kind == ValueType.STRING:
             continue
         if key.kind == ValueType.MODULE:

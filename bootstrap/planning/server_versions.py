@@ -107,7 +107,7 @@ def probe_optional_settings(server: Release, starts_with: Callable[[Mapping[str,
 
 _RDB_VERSIONS: Mapping[Flavor, Mapping[tuple[int, int], int]] = {
     "valkey": {(0, 0): 11, (9, 0): 80, (9, 2): 81},
-    "redis": {(0, 0): 9, (7, 0): 10, (7, 2): 11, (7, 4): 12, (8, 6): 13, (8, 8): 14, (8, 10): 15},
+    "redis": {(0, 0): 9, (7, 0): 10, (7, 2): 11, (7, 4): 12, (8, 6): 13, (8, 8): 14, (8, 10): 15, (8, 12): 17},
 }
 """The RDB versions, keyed by the release that introduced them."""
 

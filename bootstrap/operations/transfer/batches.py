@@ -184,8 +184,8 @@ class BatchReader:
                 yield self._make_streamed_batch(snapshot, key)
             else:
                 pending.keys.append((key.name, key.kind, key.expiry))
-                pending.values.append(snapshot.content[key.start : key.end])
-                pending.size += len(key.name) + key.end - key.start
+                pending.values.append(key.template + snapshot.content[key.start : key.end])
+                pending.size += len(key.name) + len(pending.values[-1])
             if strings.is_full:
                 yield strings.make_batch(database, self._owner_of, replace=self._replace)
                 strings = _StringBuffer()
@@ -232,7 +232,7 @@ class BatchReader:
 
     def _make_streamed_batch(self, snapshot: Snapshot, key: Key) -> Batch:
         """Return a batch that streams one value without ever holding all of it in memory."""
-        size = key.end - key.start
+        size = len(key.template) + key.end - key.start
         head = self._head % (len(key.name), key.name, len(str(key.expiry)), key.expiry, size + DUMP_OVERHEAD)
         chunks = chain([_pack_select(key.database), head], snapshot.iter_dump_chunks(key), [self._tail])
         primary = self._owner_of[key_slot(key.name)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
@@ -16,7 +17,8 @@ from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, Str
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.resume_hint import LoadFailed
 from valkey_bootstrap.operations.transfer.verify_keys import KeyVerifier, quote_name
-from valkey_bootstrap.reconcile.connections.base import ServerError
+from valkey_bootstrap.planning.slots import key_slot
+from valkey_bootstrap.reconcile.connections.base import RawCommand, ServerError
 
 _MEGABYTE = 1e6
 _SUCCESS_REPLIES = (1, b"OK")
@@ -150,6 +152,18 @@ class KeySender:
 def _format_progress(sent_bytes: int, total_bytes: int, seconds: float) -> str:
     seconds_left = seconds * (total_bytes - sent_bytes) / max(sent_bytes, 1)
     return f"{sent_bytes / _MEGABYTE:.0f} of {total_bytes / _MEGABYTE:.0f} MB, about {seconds_left:.0f} s left"
+
+
+async def protect_keys(primaries: Primaries, summary: SnapshotSummary) -> None:
+    """Restore the keys' protection from eviction, which `RESTORE` cannot set. Expired keys are skipped."""
+    commands: defaultdict[str, list[RawCommand]] = defaultdict(list)
+    for key in summary.no_evict:
+        owner = primaries.owner_of[key_slot(key.name)]
+        commands[owner] += [("SELECT", str(key.database)), ("BLESS", "SET", key.name, "NO-EVICT")]
+    for name, replies in (await primaries.send(commands)).items():
+        for reply in replies:
+            if isinstance(reply, ServerError) and "no such key" not in reply.text:
+                raise LoadFailed(f"{name} did not protect a key from eviction: {reply}", reply=reply.text)
 
 
 async def load_functions(primaries: Primaries, snapshots: Collection[Snapshot], *, replace: bool) -> int:

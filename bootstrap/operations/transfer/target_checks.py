@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.data.mapped_file import MappedFile
-from valkey_bootstrap.data.rdb_format import EXPIRING_FIELDS, VECTOR_SET, min_rdb_version, type_name
+from valkey_bootstrap.data.rdb_format import NO_EVICT_VERSION, VALUE_FORMATS, VECTOR_SET
 from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Snapshot
 from valkey_bootstrap.data.snapshot_summary import KeySample, SnapshotSummary
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
@@ -75,11 +75,15 @@ def _refuse_oversized_value(file: MappedFile, location: str, size: int, target: 
 
 def _refuse_unreadable_keys(snapshot: Snapshot, summary: SnapshotSummary, target: LoadTarget) -> None:
     """Reject keys that the target cannot read. This goes by value type, since most are the same on all servers."""
-    formats = {kind: min_rdb_version(kind) for kind in summary.kinds}
+    formats = {kind: VALUE_FORMATS[kind].since for kind in summary.kinds}
     unreadable = [kind for kind, rdb_format in formats.items() if not can_read_rdb(target.server, rdb_format)]
     problems = [_describe_keys(_describe_type(kind), summary.kinds[kind]) for kind in unreadable]
     remedies = []
-    if unreadable:
+    if summary.no_evict and not can_read_rdb(target.server, NO_EVICT_VERSION):
+        protected = KeySample(len(summary.no_evict), [summary.no_evict[0].name])
+        problems.append(_describe_keys("protected from eviction", protected))
+        remedies.append(describe_rdb_readers(NO_EVICT_VERSION))
+    elif unreadable:
         remedies.append(describe_rdb_readers(max(formats[kind] for kind in unreadable)))
     for module_type, keys in summary.module_types.items():
         if module_type == VECTOR_SET and target.server.flavor != "redis":
@@ -97,7 +101,8 @@ def _refuse_unreadable_keys(snapshot: Snapshot, summary: SnapshotSummary, target
 
 
 def _describe_type(kind: int) -> str:
-    return "hash with expiring fields" if kind in EXPIRING_FIELDS else f"{type_name(kind)} in a newer format"
+    value = VALUE_FORMATS[kind]
+    return value.type_name + (f" with expiring {value.expiring}" if value.expiring else " in a newer format")
 
 
 def _describe_keys(description: str, keys: KeySample) -> str:

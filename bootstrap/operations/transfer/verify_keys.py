@@ -16,7 +16,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from valkey_bootstrap import clock
-from valkey_bootstrap.data.rdb_format import EXPIRING_FIELDS, type_name
+from valkey_bootstrap.data.rdb_format import EXPIRING_TYPES, VALUE_FORMATS
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.batches import Batch, SentKey, StringBatch
@@ -106,7 +106,7 @@ class KeyVerifier:
         self._samples: list[_SampledKey] = []
 
     def expect_keys(self, batch: Batch | StringBatch) -> None:
-        """Count the keys of a batch. Hashes whose fields expire do not count: they may be gone at any time."""
+        """Count the keys of a batch. Those whose elements expire do not count: they may be gone at any time."""
         if isinstance(batch, StringBatch):
             self.expected_key_counts[_ExpiryGroup(batch.database, _NEVER)] += sum(map(sum, batch.counts.values()))
             return
@@ -114,7 +114,7 @@ class KeyVerifier:
         minutes = Counter(
             expiry // _MINUTE_MILLISECONDS if expiry < tomorrow else _NEVER
             for _, kind, expiry in chain.from_iterable(batch.keys.values())
-            if kind not in EXPIRING_FIELDS
+            if kind not in EXPIRING_TYPES
         )
         for minute, count in minutes.items():
             self.expected_key_counts[_ExpiryGroup(batch.database, minute)] += count
@@ -155,7 +155,7 @@ class KeyVerifier:
         """Describe the samples that differ from their source. Skip those that may be gone by `cutoff`."""
         samples: defaultdict[str, list[_SampledKey]] = defaultdict(list)
         for key in self._samples:
-            if not _expires_before(key.expiry, cutoff) and key.kind not in EXPIRING_FIELDS:
+            if not _expires_before(key.expiry, cutoff) and key.kind not in EXPIRING_TYPES:
                 samples[self._primaries.owner_of[key_slot(key.name)]].append(key)
         queries = {name: _sample_queries(keys) for name, keys in samples.items()}
         problems = []
@@ -184,7 +184,7 @@ def _differs_from_source(key: _SampledKey, actual_type: Reply, actual_expiry: Re
     if actual_expiry != (key.expiry or _NO_EXPIRY_REPLY):
         return True
     # The type names of module values are not known here.
-    expected_type = type_name(key.kind).encode()
+    expected_type = VALUE_FORMATS[key.kind].type_name.encode()
     return bool(expected_type) and actual_type != expected_type
 
 

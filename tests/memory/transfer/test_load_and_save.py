@@ -7,7 +7,8 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.support.snapshots import Entry, snapshot
+from tests.support.snapshots import RECORDINGS, Entry, snapshot
+from valkey_bootstrap.planning.site import ServerInfo
 
 WHOLE = snapshot(Entry("a"), Entry("b"))
 BAD_SOURCES = {
@@ -64,6 +65,30 @@ def test_one_bad_source_keeps_all_from_being_loaded(command, seed, tmp_path, rea
     stderr = command.fails(2, "load", seed, folder_with(tmp_path / "source", BAD_SOURCES[reason]))
     assert reason in stderr
     assert "(bad-source)" in stderr
+    assert command.kept(0)
+
+
+@pytest.mark.parametrize(
+    ("key", "server", "description", "remedy"),
+    [
+        ("path hash", "valkey 9.1.0", "pathhash in a newer format", "Valkey 9.2"),
+        ("path hash", "redis 8.12.2", "pathhash in a newer format", "Valkey 9.2"),
+        ("small expiring set", "redis 8.10.0", "set with expiring members", "Redis 8.12"),
+        ("large expiring set", "valkey 9.2.2", "set with expiring members", "Redis 8.12"),
+        ("bitmap", "redis 8.10.0", "bitmap in a newer format", "Redis 8.12"),
+        ("protected key", "valkey 9.2.2", "protected from eviction", "Redis 8.12"),
+        ("small template hash", "redis 8.8.0", "hash in a newer format", "Redis 8.10"),
+        ("large template hash", "valkey 9.2.2", "hash in a newer format", "Redis 8.10"),
+    ],
+)
+def test_a_key_of_a_newer_server_is_refused_where_it_does_not_fit(
+    in_memory, tmp_path, key, server, description, remedy
+):
+    command = in_memory(ServerInfo.named(server, "/bin/server"))
+    command.ok("--nodes", 1)
+    stderr = command.fails(2, "load", folder_with(tmp_path / "source", {"a.rdb": RECORDINGS[key].snapshot()}))
+    assert f"`a` ({description})" in stderr
+    assert f"use {remedy} or newer" in stderr
     assert command.kept(0)
 
 

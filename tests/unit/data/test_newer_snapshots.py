@@ -1,10 +1,17 @@
-"""The types of Redis 8 are read, and what is not known is named. The values are dumps of Redis 8.6.2 and 8.8.0."""
+"""The types of newer servers are read, and unknown ones are named. `VALUES` are dumps of Redis 8.6.2 and 8.8.0."""
 
+import anycrc
 import pytest
 
+from tests.support.snapshots import RECORDINGS
+from valkey_bootstrap.data.rdb_reader import first_listpack_number
+from valkey_bootstrap.data.small_keys import FAST_PATH_MIN_BYTES
 from valkey_bootstrap.data.snapshot import Snapshot, UnsupportedData
+from valkey_bootstrap.data.snapshot_summary import scan_snapshot
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.transfer.batches import BatchReader
 from valkey_bootstrap.operations.transfer.save import Saved, _finalize_backup
+from valkey_bootstrap.planning.slots import SLOTS
 
 ID = "0000000000000001" * 2
 TIME = "259ff2b3a2010000"
@@ -25,9 +32,13 @@ def snapshot_file(tmp_path, magic, *records):
     return path
 
 
-def key_names(path):
+def open_snapshot(path, **options):
     with path.open("rb") as file:
-        return [key.name for key in Snapshot(path.name, file).read_keys()]
+        return Snapshot(path.name, file, **options)
+
+
+def key_names(path):
+    return [key.name for key in open_snapshot(path).read_keys()]
 
 
 @pytest.mark.parametrize("name", VALUES)
@@ -37,6 +48,42 @@ def test_the_end_of_a_value_is_found(tmp_path, name):
     assert key_names(path) == [b"a", b"b"]
 
 
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize("name", RECORDINGS)
+def test_a_recorded_key_is_sent_as_its_server_expects(tmp_path, monkeypatch, name, is_streamed):
+    if is_streamed:
+        monkeypatch.setattr("valkey_bootstrap.operations.transfer.batches.CHUNK_SIZE", 0)
+    path = tmp_path / "dump.rdb"
+    path.write_bytes(RECORDINGS[name].snapshot(after=b"\x00\x01b\x01x"))
+    assert key_names(path) == [b"a", b"b"]
+
+    reader = BatchReader(["primary"] * SLOTS, replace=False, use_mset=False)
+    batch = next(reader.read_batches([open_snapshot(path)]))
+    payload = bytes.fromhex(RECORDINGS[name].payload)
+    checksum = anycrc.Model("CRC64-REDIS").calc(payload).to_bytes(8, "little")
+    assert b"$%d\r\n%b\r\n" % (len(payload + checksum), payload + checksum) in b"".join(batch.packed["primary"])
+
+
+@pytest.mark.parametrize(
+    ("entry", "number"), [("7f", 127), ("c080", 128), ("cfff", 4095), ("f10010", 4096), ("f2008000", 32768)]
+)
+def test_a_template_id_is_read_in_each_size(entry, number):
+    assert first_listpack_number(bytes(6) + bytes.fromhex(entry) + b"\x01\xff") == number
+
+
+def test_a_hash_without_its_template_is_corruption(tmp_path):
+    with pytest.raises(UsageError, match="is damaged"):
+        key_names(snapshot_file(tmp_path, b"REDIS0017", b"\x20\x01a\x01\x01v"))
+
+
+def test_only_the_marked_keys_of_the_chosen_database_are_protected(tmp_path):
+    # The file is large enough for runs of small keys, which must not include a protected one.
+    others = b"\x00\x01o\x01x" * (FAST_PATH_MIN_BYTES // 5)
+    path = snapshot_file(tmp_path, b"REDIS0017", b"\xf1\x00\x01a\x01x", b"\xfe\x01", b"\xf1\x00\x01b\x01x", others)
+    summary = scan_snapshot(open_snapshot(path, only_database=1))
+    assert [(key.database, key.name) for key in summary.no_evict] == [(0, b"b")]
+
+
 def test_a_newer_format_with_known_types_is_read(tmp_path):
     assert key_names(snapshot_file(tmp_path, b"VALKEY081", b"\x00\x01b\x01x")) == [b"b"]
 
@@ -44,8 +91,10 @@ def test_a_newer_format_with_known_types_is_read(tmp_path):
 @pytest.mark.parametrize(
     ("magic", "kind", "words"),
     [
-        (b"VALKEY081", 23, "Valkey data of type 23"),
-        (b"VALKEY081", 24, "Valkey data of type 24"),
+        (b"VALKEY082", 24, "Valkey data of type 24"),
+        (b"VALKEY082", 241, "Valkey data of type 241"),
+        (b"VALKEY082", 242, "Valkey data of type 242"),
+        (b"REDIS0017", 23, "Redis data of type 23"),
         (b"REDIS0015", 22, "Redis data of type 22"),
         (b"REDIS0010", 246, "Redis 7.0 release candidate"),
         (b"REDIS0014", 243, "module metadata"),
