@@ -6,5 +6,6 @@ Run by scripts/bench. docs/reference/benchmarks.md describes the measurements.
   the whole command.
 - `fixture`, `resets` and `imports` measure test suite overhead, `reshard` slot migration, and `encrypted` TLS.
 - `churn` and `cancel` check that deleted clusters leak no resources.
+- `comparison` runs a benchmark with two commits in turns. Each benchmark passes its figures to `turns.record`.
 - `results` prints the table and writes the JSON file, and `picture` plots it.
 """

@@ -13,12 +13,13 @@ from typing import Any
 
 import click
 
-from scripts._bench import machine
+from scripts._bench import machine, turns
 from scripts._bench.batch import run_batch
 from scripts._bench.cancel import HEADER as CANCEL_HEADER
 from scripts._bench.cancel import CancelPoint, run_cancel
 from scripts._bench.churn import run_churn
 from scripts._bench.cold import KINDS, Kind, run_cold, unavailable_reason
+from scripts._bench.comparison import run_comparison
 from scripts._bench.compat import run_compat
 from scripts._bench.data import run_data
 from scripts._bench.encrypted import run_encrypted
@@ -30,7 +31,7 @@ from scripts._bench.formation import CASES, TOOLS, Case, RunConfig, Tool
 from scripts._bench.image import run_image
 from scripts._bench.imports import run_imports
 from scripts._bench.loading import run_loading
-from scripts._bench.page import run_page
+from scripts._bench.page import PROJECT, run_page
 from scripts._bench.per_test import run_per_test
 from scripts._bench.rerun import run_rerun
 from scripts._bench.resets import run_resets
@@ -38,6 +39,7 @@ from scripts._bench.reshard import MigrationCase, run_commands, run_reshard
 from scripts._bench.results import Results, case_title, format_failures, format_table, read_results
 from scripts._bench.sentinel import run_sentinel
 from scripts._bench.series import Series, run_series
+from scripts._bench.start import run_start
 from scripts._bench.status import run_status
 from valkey_bootstrap import ClusterSpec
 from valkey_bootstrap.errors import RuntimeUnavailable
@@ -80,6 +82,56 @@ def _parse_settings(_context: click.Context, _parameter: click.Parameter, pairs:
     return settings
 
 
+def _store_commit(context: click.Context, _parameter: click.Parameter, commit: str | None) -> None:
+    """All contexts share `meta`, so the option works before and after the name of a case."""
+    if commit is not None:
+        context.meta["against"] = commit
+
+
+def _against_option(*, hidden: bool = False) -> click.Option:
+    return click.Option(
+        ["--against"],
+        metavar="COMMIT",
+        callback=_store_commit,
+        expose_value=False,
+        hidden=hidden,
+        help="Measure the working tree and this commit in turns, and print the ratios.",
+    )
+
+
+def _commit_to_compare(context: click.Context) -> str | None:
+    """Return the value of --against. A worker has the same command line, but runs the benchmark itself."""
+    return None if turns.is_worker() else context.meta.get("against")
+
+
+def _print_comparison(commit: str) -> None:
+    command = [sys.executable, "-P", "-m", "scripts._bench", *sys.argv[1:]]
+    for line in run_comparison(command, PROJECT, commit):
+        click.echo(line)
+
+
+class CaseCommand(click.Command):
+    """A subcommand, which takes --against.
+
+    Args:
+        incomparable: why the command refuses --against, if it does.
+    """
+
+    def __init__(self, *args: Any, incomparable: str = "", **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.incomparable = incomparable
+        self.params.append(_against_option(hidden=bool(incomparable)))
+
+    def invoke(self, ctx: click.Context) -> None:
+        commit = _commit_to_compare(ctx)
+        if commit is None:
+            super().invoke(ctx)
+        elif self.incomparable:
+            raise BenchmarkError(f"`{self.name}` cannot compare commits: {self.incomparable}", "leave out --against")
+        else:
+            _print_comparison(commit)
+
+
 @click.group(invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
     "--nodes", default=NODES, show_default=True, metavar="N,...", callback=_parse_node_counts, help="Which sizes."
@@ -115,6 +167,11 @@ def bench(
     """Measure how long clusters of local processes take to form, with this project and with valkey-cli."""
     if context.invoked_subcommand is not None:
         return
+    if (commit := _commit_to_compare(context)) is not None:
+        if json_file or picture:
+            raise BenchmarkError("--json and --picture cannot hold a comparison", "leave them out, or --against")
+        _print_comparison(commit)
+        return
     if flags["cores"]:
         machine.limit_cores(flags["cores"])
     cases: Sequence[Case] = tuple(dict.fromkeys(flags["cases"]))
@@ -135,13 +192,17 @@ def bench(
         sys.exit(1)
 
 
-@bench.command()
+bench.params.append(_against_option())
+bench.command_class = CaseCommand
+
+
+@bench.command(incomparable="the page shows only the working tree")
 def page() -> None:
     """Run every measurement that docs/reference/benchmarks.md shows, and write the results into that page."""
     run_page(log_progress)
 
 
-@bench.command(name="machine")
+@bench.command(name="machine", incomparable="it measures nothing")
 def machine_() -> None:
     """Print the date, the hardware and the software versions."""
     about = machine.describe()
@@ -153,7 +214,7 @@ def machine_() -> None:
     click.echo(f"software  Python {about['python']}, Valkey {server}, valkey-cli {cli}, {machine.docker_version()}")
 
 
-@bench.command()
+@bench.command(incomparable="it measures a built image, which --image selects")
 @click.option("--image", "name", default="valkey-bootstrap:9.1", show_default=True, metavar="IMAGE", help="Which one.")
 @click.option("--base", default="valkey/valkey:9.1", show_default=True, metavar="IMAGE", help="What it was built on.")
 @runs_option
@@ -163,7 +224,7 @@ def image(name: str, base: str, runs: int) -> None:
         click.echo(line)
 
 
-@bench.command()
+@bench.command(incomparable="it measures nothing")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @picture_option
 def draw(file: Path, picture: Path | None) -> None:
@@ -182,6 +243,8 @@ def cold(nodes: int, kinds: tuple[Kind, ...], runs: int, server: str | None) -> 
     cli = shutil.which("valkey-cli") if sys.platform == "linux" else None
     if cli is None and "docker" in kinds:
         log_progress("containers and valkey-cli: not measured: that needs Linux, and valkey-cli from scripts/programs")
+    if turns.is_worker():
+        cli = None  # the manual setup is the same for all commits, and would take most of the time
     for line in run_cold(kinds, nodes, runs, find_server(server).path, log_progress, cli=cli):
         click.echo(line)
 
@@ -201,7 +264,7 @@ def tls(nodes: list[int], runs: int, server: str | None) -> None:
         click.echo(line)
 
 
-@bench.command()
+@bench.command(incomparable="it is a check for leaks")
 @click.option("--moments", type=click.IntRange(min=1), default=100, show_default=True, help="How many of each runtime.")
 @click.option("--seed", type=int, default=1, show_default=True, help="What they are drawn from.")
 @click.option("--at-once", type=click.IntRange(min=1), default=1, show_default=True, help="Moments side by side.")
@@ -283,14 +346,26 @@ def failover(runs: int, server: str | None) -> None:
 @runs_option
 @server_option
 @click.option("--redis", metavar="PATH", help="Also restart local processes of this redis-server.")
-@click.option("--against", "commit", metavar="COMMIT", help="Compare the restarts with those of this commit.")
-def faults(kinds: tuple[Kind, ...], runs: int, server: str | None, redis: str | None, commit: str | None) -> None:
+def faults(kinds: tuple[Kind, ...], runs: int, server: str | None, redis: str | None) -> None:
     """Measure commands while a primary is killed or frozen, compared with a healthy cluster; and `restart`."""
     specs: dict[str, ClusterSpec] = dict(_available_specs(kinds, server=server, image=None))
     restarted = dict(specs)
     if redis:
         restarted["process, Redis"] = ClusterSpec(runtime="process", base_port="auto", server=find_server(redis).path)
-    for line in chain(run_faulted_commands(list(specs.values()), runs), [""], run_restarts(restarted, runs, commit)):
+    for line in chain(run_faulted_commands(list(specs.values()), runs), [""], run_restarts(restarted, runs)):
+        click.echo(line)
+
+
+@bench.command()
+@click.option("--megabytes", type=click.IntRange(min=0), default=50, show_default=True, help="Of AOF per node.")
+@kind_option
+@runs_option
+@server_option
+@image_option
+def start(megabytes: int, kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
+    """Measure `start` of six stopped nodes that have data in their AOFs."""
+    specs = [spec for _, spec in _available_specs(kinds, **where)]
+    for line in run_start(specs, megabytes, runs, log_progress):
         click.echo(line)
 
 
@@ -377,7 +452,7 @@ def data(keys: int, runs: int, without_cli: bool, cli: str | None, server: str |
         click.echo(line)
 
 
-@bench.command()
+@bench.command(incomparable="it is a check for leaks")
 @click.option("--clusters", "count", type=click.IntRange(min=1), default=20, show_default=True, help="How many.")
 @click.option("--processes", type=click.IntRange(min=1), default=4, show_default=True, help="That make them.")
 @click.option("--seed", type=int, default=1, show_default=True, help="What sizes and moments are drawn from.")
@@ -437,6 +512,7 @@ def log_progress(line: str) -> None:
 def main() -> None:
     """Run the command line. SIGTERM raises SystemExit, so that the servers are removed."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    turns.report_package()
     try:
         bench(prog_name="scripts/bench")
     except (BenchmarkError, RuntimeUnavailable) as failure:

@@ -22,6 +22,7 @@ import psutil
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.page import PROJECT
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 from valkey_bootstrap.text import plural
 
@@ -51,6 +52,9 @@ def run_batch(specs: Sequence[ClusterSpec], runs: int, log: Callable[[str], None
     for spec, seed_lines in product(specs, _SEED_LINES):
         log(f"{spec.runtime:8} reset and batch, {plural(seed_lines, 'seed command')}")
         results = _measure_under_run(spec, seed_lines, runs)
+        for result in results:
+            title = f"reset, {spec.runtime}, {plural(seed_lines, 'seed command')}"
+            record(title, handle_ms=result.handle, command_ms=result.command, batch_ms=result.batch)
         first, last = results[0], results[-1]
         for way in ("handle", "command", "batch"):
             milliseconds = median(getattr(result, way) for result in results)

@@ -24,6 +24,7 @@ from scripts._bench.link import MeteredConnection
 from scripts._bench.manual_containers import ManualTimings, measure_manual_containers
 from scripts._bench.results import spread
 from scripts._bench.servers import START_SECONDS
+from scripts._bench.turns import record
 from scripts._bench.witness import ExpectedLayout, ReadinessMonitor
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.runtimes.daemons import PROCESS_FILE
@@ -217,6 +218,7 @@ def run_cold(
             machine.wait_for_conntrack(nodes, log)
             timings.append(run := measure_cold(kind, ExpectedLayout.of(nodes), server))
             log(f"{kind:8} {iteration + 1}/{runs}  {run.formed:.2f} s until ready, exit {run.exit:.2f} s")
+            record(f"create, {kind}", seconds_to_ready=run.ready, seconds_to_exit=run.exit)
             if kind == "docker" and cli:
                 manual.append(measure_manual_containers(ExpectedLayout.of(nodes), cli))
         columns = [[run.last_start, run.formed, run.ready, run.exit, run.printed] for run in timings]

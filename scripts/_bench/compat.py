@@ -24,6 +24,7 @@ from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import clean_environment
 from scripts._bench.programs import COMMAND, TIMEOUT
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec
 
 _SAMPLE_SECONDS = 0.02
@@ -53,7 +54,12 @@ def run_compat(specs: Sequence[ClusterSpec], runs: int, scale: float, only: str 
         usages: dict[tuple[str, str], list[Usage]] = defaultdict(list)
         for _, (name, commands), kind in product(range(runs), sizes.items(), ("none", "own", "monitor")):
             application = [sys.executable, "-P", compat_workloads.__file__, name, str(commands)]
-            usages[kind, name].append(_measure(spec, kind, application))
+            usage = _measure(spec, kind, application)
+            usages[kind, name].append(usage)
+            if kind != "none":
+                record(
+                    f"{spec.runtime}, {kind}, {name}", seconds=usage.seconds, CPU_seconds=usage.cpu, MB=usage.megabytes
+                )
         for kind, (name, commands) in product(("own", "monitor"), sizes.items()):
             pairs = list(zip(usages["none", name], usages[kind, name], strict=True))
             yield f"{spec.runtime:8} {kind:8} {name:15} {commands:8} {_format_pairs(pairs, commands)}"

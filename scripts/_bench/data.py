@@ -13,6 +13,7 @@ from statistics import median
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.loading import fill_with_strings, plain_server
 from scripts._bench.programs import COMMAND, run_timed
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 
 COMMANDS = 21_000
@@ -39,6 +40,7 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
                         raise BenchmarkError(
                             f"{title}: the cluster has {actual} keys instead of {expected}", "run it again"
                         )
+                record(title, seconds=elapsed[1])
                 return f"{title:34} {elapsed[1]:7.2f} {elapsed[0]:11.2f} {elapsed[0] / elapsed[1]:15.2f}"
 
             kinds = ("SET key:{0} value", "HSET user:{0} name a age 1", "RPUSH list:{0} a b")
@@ -66,6 +68,7 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
         # `per-test` measures a reset with seed commands.
         with blocking.cluster(spec, from_=Path(directory, "seed.d")) as cluster:
             elapsed = _reset_milliseconds(cluster)
+        record("reset", ms_without_data=empty, ms_with_snapshot=elapsed)
         yield f"a reset with {SEEDED} snapshot keys: {elapsed / empty:.1f} times as long as without data"
 
 

@@ -14,6 +14,7 @@ from scripts._bench.child import MeasuredProcess
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import TIMEOUT, bootstrap_argv, clean_environment
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 
 
 def measure(nodes: int, server: str, *, tls: bool) -> float:
@@ -70,6 +71,7 @@ def run_encrypted(sizes: Sequence[int], runs: int, server: str, log: Callable[[s
             machine.wait_for_conntrack(nodes, log)
             plain, encrypted = (measure(nodes, server, tls=tls) for tls in (False, True))
             pairs.append((plain, encrypted))
+            record(f"create, {nodes} nodes", plain_seconds=plain, TLS_seconds=encrypted)
             log(f"{nodes} nodes {iteration + 1}/{runs}  plain {plain:.2f} s, TLS {encrypted:.2f} s")
         cells = " ".join(f"{spread(column)!s:20}" for column in zip(*pairs, strict=True))
         lines.append(f"{nodes:<6} {cells} {spread(encrypted / plain for plain, encrypted in pairs)}")

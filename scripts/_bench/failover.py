@@ -11,6 +11,7 @@ from statistics import median
 from typing import NamedTuple
 
 from scripts._bench.failures import BenchmarkError
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 from valkey_bootstrap.planning.modes import Mode
 
@@ -39,6 +40,8 @@ def run_failover(specs: Sequence[ClusterSpec], runs: int) -> Iterator[str]:
             for _ in range(runs):
                 promoted.append(time_test(cluster, promote=True))
                 elected.append(time_test(cluster, promote=False).whole)
+                seconds = {f"{step}_seconds": value for step, value in promoted[-1]._asdict().items()}
+                record(f"{spec.runtime}, {mode}", **seconds, seconds_without_promote=elected[-1])
         medians = Timings(*map(median, zip(*promoted, strict=True)))
         cells = "".join(f"{seconds:8.2f}" for seconds in medians)
         yield f"{spec.runtime:8} {mode:8}{cells} {median(elected):16.2f} {median(elected) / medians.whole:6.1f}"

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,12 +11,12 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from scripts._bench.page import PROJECT
-from scripts._bench.programs import COMMAND, run_timed
+from scripts._bench.programs import COMMAND, cluster_name, run_timed, temporary_cluster
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 
-_NAME = "bench-faults"
+_NAME = cluster_name("faults")
 _SEED_LINES = 100
 _EXIT_CODE_WITH_FAULT = {"call": 5, "doctor": 7}
 """These commands report the node that is down."""
@@ -64,42 +62,25 @@ def _time_commands(spec: ClusterSpec, runs: int) -> Mapping[str, Mapping[str, li
                         exit_code = 0 if state == "healthy" else _EXIT_CODE_WITH_FAULT.get(command, 0)
                         timing = run_timed([*COMMAND, command, "-c", _NAME, *args], directory, exit_code=exit_code)
                         seconds[command][state].append(timing.seconds)
+                        record(f"{command}, {spec.runtime}, {state}", seconds=timing.seconds)
                 shutil.rmtree(backup)
     return seconds
 
 
-def run_restarts(specs: Mapping[str, ClusterSpec], runs: int, commit: str | None) -> Iterator[str]:
-    """Yield the table rows. With a `commit`, its code alternates with that of the working tree."""
-    yield "restart             seconds" + (f"              {commit:.8}            ratio" if commit else "")
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
-        checkouts = [PROJECT]
-        if commit:
-            checkouts.append(_export(commit, Path(directory, "checkout.d")))
-        for title, spec in specs.items():
-            rounds = [[_time_restart(checkout, spec, directory) for checkout in checkouts] for _ in range(runs)]
-            by_checkout = list(zip(*rounds, strict=True))
-            cells = [str(spread(seconds)) for seconds in by_checkout]
-            if commit:
-                cells.append(_ratio(*by_checkout))
-            yield "".join(f"{cell:20}" for cell in (title, *cells)).rstrip()
+def run_restarts(specs: Mapping[str, ClusterSpec], runs: int) -> Iterator[str]:
+    """Yield the table rows."""
+    yield "restart             seconds"
+    for title, spec in specs.items():
+        seconds = []
+        for _ in range(runs):
+            seconds.append(_time_restart(spec))
+            record(f"restart, {title}", seconds=seconds[-1])
+        yield f"{title:20}{spread(seconds)}"
 
 
-def _export(commit: str, directory: Path) -> Path:
-    directory.mkdir()
-    archive = subprocess.run(["git", "archive", commit], cwd=PROJECT, stdout=subprocess.PIPE, check=True)  # noqa: S607
-    subprocess.run(["tar", "-x"], cwd=directory, input=archive.stdout, check=True)  # noqa: S607 - tools of the PATH
-    return directory
-
-
-def _time_restart(checkout: Path, spec: ClusterSpec, state_root: str) -> float:
-    command = ("env", f"PYTHONPATH={checkout}", sys.executable, "-P", "-m", "valkey_bootstrap")
-    fields = {"runtime": spec.runtime, "server": spec.server, "image": spec.image, "base-port": spec.base_port}
-    flags = [f"--{name}={value}" for name, value in fields.items() if value]
-    run_timed([*command, "create", _NAME, *flags], state_root)
-    try:
-        return run_timed([*command, "restart", _NAME], state_root).seconds
-    finally:
-        run_timed([*command, "delete", _NAME], state_root)
+def _time_restart(spec: ClusterSpec) -> float:
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory, temporary_cluster(spec, directory) as name:
+        return run_timed([*COMMAND, "restart", name], directory).seconds
 
 
 def _ratio(seconds: Sequence[float], baseline: Sequence[float]) -> str:

@@ -14,6 +14,7 @@ from typing import Any
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import TIMEOUT, clean_environment
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 
 # The package is imported only when the first fixture is set up, so that the time for imports counts as well.
 CONFTEST = """\
@@ -125,6 +126,7 @@ def run_fixture(runs: int, server: str, log: Callable[[str], None]) -> list[str]
     for iteration in range(runs):
         timings.append(run := measure_fixture(server))
         log(f"{iteration + 1}/{runs}  {run.formed:.2f} s until ready, written {run.written:.2f} s")
+        record("fixture", seconds_to_ready=run.ready, seconds_to_written=run.written)
     columns = [[run.last_start, run.formed, run.ready, run.written] for run in timings]
     return [
         f"{'last start':20} {'until ready':20} {'ready':20} written",

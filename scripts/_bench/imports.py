@@ -13,6 +13,7 @@ from statistics import median
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import clean_environment
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 
 _COLLECT = ("-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider")
 CASES: Mapping[str, tuple[str, Sequence[str]]] = {
@@ -37,6 +38,7 @@ def run_imports(rounds: int, log: Callable[[str], None]) -> list[str]:
                 seconds = _time_python(arguments, directory)
                 if iteration:
                     timings[case].append(1000 * seconds)
+                    record(case, ms=1000 * seconds)
             if iteration and iteration % 10 == 0:
                 log(f"round {iteration} of {rounds}")
     lines = [f"{'milliseconds':28} {'whole':22} {'more':>6}  than"]

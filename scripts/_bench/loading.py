@@ -19,6 +19,7 @@ from redis.retry import Retry
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import clean_environment
 from scripts._bench.programs import COMMAND, TIMEOUT, run_timed
+from scripts._bench.turns import record
 
 _POLL_SECONDS = 0.005
 _SAMPLE_SECONDS = 0.02
@@ -67,12 +68,18 @@ def run_loading(server: str, keys: int, runs: int) -> Iterator[str]:
 
         (directory / "quoted").write_text(f'SET document "{"x" * keys * 10}"\n')
         seconds, megabytes = _measure_create(server, directory / "quoted")
-        yield f"{f'a quoted value of {keys / 100_000:g} MB':44} {seconds:8.2f} {megabytes:5.0f}"
+        title = f"a quoted value of {keys / 100_000:g} MB"
+        record(title, seconds=seconds, MB=megabytes)
+        yield f"{title:44} {seconds:8.2f} {megabytes:5.0f}"
 
 
 def _row(title: str, server: str, source: Path, measure_baseline: Callable[[], float], runs: int) -> str:
     """Alternate between the command and its baseline, since machine speed drifts."""
-    rounds = [(*_measure_create(server, source), measure_baseline()) for _ in range(runs)]
+    rounds = []
+    for _ in range(runs):
+        seconds, megabytes = _measure_create(server, source)
+        record(title.partition(";")[0], seconds=seconds, MB=megabytes)
+        rounds.append((seconds, megabytes, measure_baseline()))
     seconds, megabytes, baseline = map(median, zip(*rounds, strict=True))
     return f"{title:44} {seconds:8.2f} {megabytes:5.0f} {baseline:8.2f} {seconds / baseline:6.1f}"
 

@@ -7,6 +7,7 @@ from statistics import median
 
 from scripts._bench.fixture import run_suite
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec
 
 CONFTEST = """\
@@ -127,6 +128,7 @@ def run_per_test(specs: Sequence[ClusterSpec], runs: int, log: Callable[[str], N
         for number in range(runs):
             log(f"{spec.runtime:8} {number + 1}/{runs}")
             results.append(measure_per_test(spec))
+            record(f"fixture, {spec.runtime}", **{f"{setup}_ms": results[-1][f"valkey {setup}"] for setup in BASELINES})
         for setup, baseline in BASELINES.items():
             plugin = [result[f"valkey {setup}"] for result in results]
             minimal = [result[f"minimal {baseline}"] for result in results]

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import clean_environment
+from valkey_bootstrap import ClusterSpec
 
 COMMAND = (str(Path(sys.executable).with_name("valkey-bootstrap")),)
 TIMEOUT = 600.0
@@ -34,6 +37,24 @@ def run_timed(argv: Sequence[str], state_root: str, *, exit_code: int = 0) -> Ti
         output = (result.stderr or result.stdout).strip()[-200:]
         raise BenchmarkError(f"{Path(argv[0]).name} ended with {result.returncode}: {output}", "run it again")
     return timing
+
+
+def cluster_name(purpose: str) -> str:
+    """Return a name that only this process uses: both sides of a comparison share the engine."""
+    return f"bench-{purpose}-{os.getpid()}"
+
+
+@contextmanager
+def temporary_cluster(spec: ClusterSpec, state_root: str) -> Iterator[str]:
+    """Create a cluster with the command and its default settings, yield its name, and delete it."""
+    name = cluster_name("temporary")
+    fields = {"runtime": spec.runtime, "server": spec.server, "image": spec.image, "base-port": spec.base_port}
+    flags = [f"--{field}={value}" for field, value in fields.items() if value]
+    try:
+        run_timed([*COMMAND, "create", name, *flags], state_root)
+        yield name
+    finally:
+        run_timed([*COMMAND, "delete", name], state_root)
 
 
 def _cpu_of_children() -> float:

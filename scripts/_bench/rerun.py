@@ -14,6 +14,7 @@ from typing import NamedTuple
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import TIMEOUT, clean_environment
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec
 
 PYTEST_REDIS = Path(__file__).parents[2] / ".programs/pytest-redis"
@@ -58,6 +59,7 @@ def run_rerun(specs: Sequence[ClusterSpec], server: str, runs: int, log: Callabl
                     elapsed = _time_case(projects[label], case)
                     if iteration:
                         seconds[label].append(elapsed)
+                        record(" ".join(label.split()), seconds=elapsed)
         finally:
             for label, case in cases.items():
                 if case.cleanup:

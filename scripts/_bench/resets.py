@@ -13,6 +13,7 @@ from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import TIMEOUT
 from scripts._bench.link import MeteredConnection
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 
 POLL_SECONDS = 0.02
@@ -111,6 +112,12 @@ def run_resets(specs: Sequence[tuple[Kind, ClusterSpec]], runs: int, log: Callab
                     log(
                         f"{kind:8} {number + 1}/{runs}  idle {run.idle:.3f} s, own failover {run.own:.2f} s, then"
                         f" reset {run.after:.2f} s, reset at once {run.at_once:.2f} s"
+                    )
+                    record(
+                        f"reset, {kind}",
+                        idle_ms=1000 * run.idle,
+                        seconds_after_failover=run.after,
+                        seconds_at_once=run.at_once,
                     )
         columns = ([getattr(run, name) for run in timings] for name in ("idle", "own", "after", "at_once"))
         cells = " ".join(f"{spread(column)!s:20}" for column in columns)

@@ -23,6 +23,7 @@ from scripts._bench.failures import BenchmarkError
 from scripts._bench.machine import version_of
 from scripts._bench.programs import COMMAND, TIMEOUT, Timing, run_timed
 from scripts._bench.results import spread
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.moves import SlotMove
@@ -246,6 +247,8 @@ def run_reshard(moves: Sequence[MigrationCase], runs: int, log: Callable[[str], 
                 result = measure(tool, move)
                 log(f"{move.keys:8}  {number + 1}/{runs}  {tool:10}  {_format_result(result)}")
                 results[tool].append(result)
+                if tool == "ours":
+                    record(f"{move.keys} keys", seconds=result.seconds, slowest_request_ms=max(result.requests))
             tools.reverse()
         ours = median(result.seconds for result in results["ours"])
         lines += [_row(tool_results, ours) for tool_results in results.values()]
@@ -272,6 +275,8 @@ def run_commands(server: str, cli: str, keys: int, runs: int, log: Callable[[str
         for tool in tools if number % 2 == 0 else tools[::-1]:
             timings[tool].append(result := _measure_command(server, cli if tool == tools[1] else "", keys))
             log(f"{number + 1}/{runs}  {tool:24}  {result.seconds:.2f} s")
+            if tool == tools[0]:
+                record(tool, seconds=result.seconds, CPU_seconds=result.cpu)
     theirs = median(run.seconds for run in timings[tools[1]])
     return [
         f"{COMMAND_SLOTS} slots of a cluster with 6 nodes and {keys} keys",

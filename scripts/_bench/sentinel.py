@@ -15,6 +15,7 @@ import redis
 
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.programs import COMMAND, run_timed
+from scripts._bench.turns import record
 from valkey_bootstrap import blocking
 
 NAME = "bench-sentinel"
@@ -40,6 +41,7 @@ def run_sentinel(rounds: int, server: str) -> list[str]:
             seconds, ports = _time_create(server, directory)
             ours.append(seconds)
             theirs.append(_time_manual_setup(server, Path(directory), ports))
+        record("create --mode sentinel", seconds=seconds)
     cases = {"valkey-bootstrap create": median(ours), "manual setup": median(theirs)}
     return [
         f"{'medians':26} {'seconds':>8} {'ratio':>6}",

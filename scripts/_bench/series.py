@@ -9,6 +9,7 @@ import valkey_bootstrap
 from scripts._bench import machine
 from scripts._bench.formation import Case, Run, RunConfig, Tool, measure
 from scripts._bench.results import Results, format_run
+from scripts._bench.turns import record
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,19 @@ def run_series(series: Series, log: Callable[[str], None], save: Callable[[Resul
                     runs.append(run)
                     log(f"{case:5} {nodes:3} nodes  {iteration + 1}/{series.runs}  {tool:10}  {format_run(run)}")
                     save(Results(about, runs))
+                    _record_run(run)
     return Results(about, runs)
+
+
+def _record_run(run: Run) -> None:
+    if run.tool == "ours" and run.ready is not None and run.exit is not None:
+        record(
+            f"form, {run.case}, {run.nodes} nodes",
+            seconds_to_ready=run.ready,
+            seconds_to_exit=run.exit,
+            CPU_seconds=run.cpu_seconds,
+            MiB=run.peak_kib / 1024,
+        )
 
 
 def describe(series: Series) -> dict[str, object]:

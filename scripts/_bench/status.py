@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from statistics import median
 
-from scripts._bench.programs import COMMAND, Timing, run_timed
+from scripts._bench.programs import COMMAND, Timing, cluster_name, run_timed
+from scripts._bench.turns import record
 from valkey_bootstrap import ClusterSpec, blocking
 
 BASE = "python -c 'import redis'"
@@ -19,7 +20,7 @@ def run_status(rounds: int, specs: Sequence[ClusterSpec]) -> list[str]:
     cases: dict[str, Sequence[str]] = {BASE: (sys.executable, "-c", "import redis")}
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory, ExitStack() as stack:
         for spec in specs:
-            name = f"bench-status-{spec.runtime}"
+            name = cluster_name(f"status-{spec.runtime}")
             stack.enter_context(blocking.cluster(spec, name=name, state_root=directory))
             cases[f"status, {spec.runtime}"] = (*COMMAND, "status", name)
             cases[f"cli GET, {spec.runtime}"] = (*COMMAND, "cli", "-c", name, "GET", "key")
@@ -30,6 +31,7 @@ def run_status(rounds: int, specs: Sequence[ClusterSpec]) -> list[str]:
                 result = run_timed(argv, directory)
                 if iteration:
                     timings[case].append(result)
+                    record(case, seconds=result.seconds, CPU_seconds=result.cpu)
     medians = {case: Timing(*map(median, zip(*results, strict=True))) for case, results in timings.items()}
     base = medians[BASE]
     return [

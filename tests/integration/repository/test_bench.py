@@ -130,6 +130,18 @@ def test_measures_the_cluster_check() -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.servers
+@pytest.mark.slow
+def test_compares_a_start_with_that_of_a_commit() -> None:
+    find_server("valkey-9.1")
+    if not (PROJECT / ".git").exists():
+        pytest.skip("needs a Git checkout")
+    header, *rows = bench("start", "--megabytes=1", "--runs=1", "--runtime=process", "--against=HEAD").splitlines()
+    assert header.split()[-1].startswith("this/")
+    assert [row.split("  ")[0] for row in rows] == ["start, process: seconds", "start, process: CPU seconds"]
+
+
+@pytest.mark.thorough
 def test_measures_imports() -> None:
     lines = bench("import", "--rounds", "1").splitlines()
     assert [line.rsplit(maxsplit=1)[1] for line in lines] == ["than", lines[1].split()[-1], "pass", "pass", "pass",
