@@ -23,7 +23,8 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_arg_replaced,
     with_option,
 )
-from valkey_bootstrap.planning.slots import SLOTS, SlotRange, expand, format_ranges
+from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges
+from valkey_bootstrap.reconcile.rules.views import parse_range
 from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
@@ -304,25 +305,12 @@ def _parse_weight(text: str) -> tuple[str, float]:
 def _parse_slots(text: str) -> frozenset[int]:
     ranges = []
     for part in text.split(","):
-        slot_range = _parse_range(part)
-        if slot_range is None:
+        try:
+            ranges.append(parse_range(part))
+        except ValueError:
             raise UsageError(
                 f"--slots {text!r}: {part!r} is not a valid range",
                 code="bad-slots",
                 hint="use a value such as 0-99,500",
-            )
-        ranges.append(slot_range)
+            ) from None
     return expand(ranges)
-
-
-def _parse_range(text: str) -> SlotRange | None:
-    """Parse ``FIRST-LAST`` or a single slot number. Return None if it is not a valid slot range."""
-    start, _, end = text.partition("-")
-    try:
-        first = int(start)
-        last = int(end or start)
-    except ValueError:
-        return None
-    if not 0 <= first <= last < SLOTS:
-        return None
-    return first, last
