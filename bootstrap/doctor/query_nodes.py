@@ -14,7 +14,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_PROBE, may_have_script_bug, shows_script_bug
 from valkey_bootstrap.reconcile.rules.temporary_settings import DEFAULTS
 from valkey_bootstrap.reconcile.rules.users import hash_password
-from valkey_bootstrap.reconcile.rules.views import Views, as_map, parse_info
+from valkey_bootstrap.reconcile.rules.views import Views, as_map, as_string_map, parse_info
 
 SETTINGS = (
     "aclfile", "bind", "masteruser", "port", "tls-cluster", "tls-port", "tls-replication",
@@ -64,7 +64,7 @@ async def find_auth_failures(clients: Clients, replicas: Mapping[str, str]) -> d
 
     async def check_replica(replica: str) -> AuthFailure | None:
         (reply,) = await clients.run(replica, ("CONFIG", "GET", "masteruser", "masterauth"))
-        settings = _parse_string_map(reply)
+        settings = as_string_map(reply)
         if "masterauth" not in settings:
             return None
         user = settings.get("masteruser", "")
@@ -107,14 +107,10 @@ def parse_node_details(replies: Sequence[Reply]) -> NodeDetails:
     info, config, *rest = (None if isinstance(reply, ServerError) else reply for reply in replies)
     return NodeDetails(
         info=parse_info(str(info or "")),
-        settings=_parse_string_map(config),
+        settings=as_string_map(config),
         links=_parse_links(rest[0]) if rest else {},
         refused=refused,
     )
-
-
-def _parse_string_map(reply: Reply) -> dict[str, str]:
-    return {key: str(value) for key, value in as_map(reply).items()}
 
 
 def _parse_links(reply: Any) -> dict[str, set[str]]:
@@ -122,7 +118,7 @@ def _parse_links(reply: Any) -> dict[str, set[str]]:
         return {}
     links: dict[str, set[str]] = {}
     for link in reply:
-        fields = _parse_string_map(link)
+        fields = as_string_map(link)
         if "node" in fields:
             links.setdefault(fields["node"], set()).add(fields.get("direction", ""))
     return links

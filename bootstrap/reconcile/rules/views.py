@@ -368,6 +368,10 @@ def as_map(reply: object) -> Mapping[str, object]:
     return {}
 
 
+def as_string_map(reply: object) -> dict[str, str]:
+    return {key: str(value) for key, value in as_map(reply).items()}
+
+
 def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, libraries: object) -> ClusterView:
     """Build a view from the fields of INFO and CLUSTER INFO, and the replies to the other commands of a poll."""
     peers = parse_nodes(nodes)
