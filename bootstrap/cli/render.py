@@ -11,7 +11,7 @@ from valkey_bootstrap.cli.style import Prose, Style, format_table
 from valkey_bootstrap.exports.environment import AddressedNode
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY
 from valkey_bootstrap.planning.modes import ModeInfo
-from valkey_bootstrap.planning.plan import Plan, PlannedResource
+from valkey_bootstrap.planning.plan import Plan, PlannedResource, describe_server
 from valkey_bootstrap.planning.sentinel_file import effective_quorum
 from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, merge
 from valkey_bootstrap.text import listing, plural, short_id
@@ -122,10 +122,6 @@ def timeline_lines(timeline: Timeline, seconds: float) -> list[str]:
     rows.sort(key=lambda row: row.at)
     cells = [(f"{row.at:6.2f}s", row.duration, row.title, row.waited_for) for row in rows]
     return format_table([("     at", "took", "what", "waited for"), *cells])
-
-
-def describe_server(plan: Plan) -> str:
-    return f"{plan.server.path} ({plan.server})" if plan.network else str(plan.server)
 
 
 def _resource_lines(plan: Plan) -> Iterable[str]:
