@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from valkey_bootstrap import platforms
-from valkey_bootstrap.runtimes.state_root import create_state_root, default_state_root, state_error
+from valkey_bootstrap.runtimes.state_root import create_state_root, default_state_root, state_errors
 
 PATTERN = ".changed-*.json"
 
@@ -85,7 +85,7 @@ class Journal:
 
         temporary = self._path.with_suffix(".tmp")
         document = {"command": self._command, "originals": self._originals}
-        try:
+        with state_errors(self._path.parent):
             write_private(temporary, json.dumps(document).encode())
             # Lock the file before other commands can see it. The file that it replaces stays locked, because another
             # command may still be reading it.
@@ -93,8 +93,6 @@ class Journal:
             with temporary.open("r+b") as file:
                 os.fsync(file.fileno())
             temporary.replace(self._path)
-        except OSError as error:
-            raise state_error(self._path.parent, error) from error
 
     def release(self) -> None:
         """Unlock the file but keep it, so that the next command restores the settings that this one could not."""

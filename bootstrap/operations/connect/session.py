@@ -11,7 +11,7 @@ from typing import Protocol
 
 import anyio.lowlevel
 
-from valkey_bootstrap.concurrency import first_exception, run_concurrently
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.operations.connect.connections import ConnectionId, Connections
@@ -330,12 +330,7 @@ class Session:
                 self._output.show_reply(command, await self._connections.next_message(node))
                 await anyio.lowlevel.checkpoint()  # buffered messages must not delay Ctrl-C
 
-        try:
-            async with anyio.create_task_group() as group:
-                for node in nodes:
-                    group.start_soon(show_messages, node)
-        except BaseExceptionGroup as failed:
-            raise first_exception(failed) from None
+        await run_concurrently(partial(show_messages, node) for node in nodes)
 
     async def _track_state(self, node: Address, command: Sequence[bytes]) -> None:
         """Record the effect of a command on the connection to `node`."""

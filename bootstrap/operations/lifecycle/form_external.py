@@ -9,7 +9,7 @@ from dataclasses import replace
 import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, running_loop
-from valkey_bootstrap.errors import NodeFailed, SpecError
+from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, OperationContext
 from valkey_bootstrap.operations.drivers.cluster.admission import confirm_rejections, rejection_error
@@ -70,9 +70,7 @@ async def form(
     If an earlier call for the same servers was interrupted, this call resumes it. With `wait`, servers that are not up
     yet are awaited until the deadline.
     """
-    problems = ClusterSpec(nodes=len(targets), replicas=replicas).problems()
-    if problems:
-        raise SpecError(problems)
+    ClusterSpec(nodes=len(targets), replicas=replicas).check()
     running_loop()
     deadline = Deadline.after(timeout)
     reporter = Reporter(str(targets[0].address), observer)

@@ -44,7 +44,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment,
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, node_domains
-from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_nodes, responding_servers
+from valkey_bootstrap.reconcile.rules.views import Views, failed_polls, responding_nodes, responding_servers
 from valkey_bootstrap.text import listing, plural
 
 _TRANSIENT_ISSUES: tuple[HealthIssueKind, ...] = (
@@ -102,16 +102,12 @@ def refuse_unhealthy(
         allow_transient = allow_transient or report.has_only("hidden")
     unresponsive = views.keys() - responding_nodes(views).keys()
     # A server that is running a script does not stop until the script finishes.
-    busy = any(_is_busy(views[name]) for name in names)
+    busy = any(view.code == "busy" for name, view in failed_polls(views).items() if name in names)
     if unresponsive and unresponsive <= set(names) and (allow_transient or not busy):
         return
     tolerated = _TRANSIENT_ISSUES if allow_transient else ()
     if not report.has_only(*tolerated):
         raise not_healthy_error(cluster, report, len(views))
-
-
-def _is_busy(view: View) -> bool:
-    return isinstance(view, PollFailure) and view.code == "busy"
 
 
 def _until_running(names: Sequence[str]) -> str:
