@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.connections.base import ServerError
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
 from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_PROBE, may_have_script_bug, shows_script_bug
@@ -70,12 +70,11 @@ def _primary_flush_commands(view: View, replicas: int) -> list[Command]:
     return commands
 
 
-def _find_lagging_replicas(replica_counts: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
+def _find_lagging_replicas(replica_counts: Mapping[str, int], replies: Mapping[str, Reply]) -> dict[str, str]:
     """Return the primaries with lagging replicas, each with a message on how many replicas acknowledged in time."""
     lagging = {}
     for name, replicas in replica_counts.items():
         results = replies[name]
-        assert isinstance(results, (list, tuple))
         if replicas and not isinstance(results[-1], ServerError) and results[-1] < replicas:
             lagging[name] = f"{results[-1]} of {plural(replicas, 'replica')} confirmed"
     return lagging
