@@ -133,6 +133,11 @@ def can_read_rdb(server: Release, rdb_version: int) -> bool:
     return rdb_version <= rdb_version_of(server)
 
 
+def converts_listpacks(server: Release, rdb_version: int) -> bool:
+    """Return whether a server has to know that a value is from Redis 8.8 or 8.10, or may crash (`rdb.c` of 8.12)."""
+    return server.flavor == "redis" and server.version >= (8, 12, 0) and rdb_version in (14, 15)
+
+
 def can_transfer_keys(source: Release, target: Release) -> bool:
     return can_read_rdb(target, rdb_version_of(source))
 
@@ -147,6 +152,11 @@ def describe_rdb_readers(rdb_version: int) -> str:
 
 
 # Interoperability.
+
+_REPLAY_FIXES: Mapping[Flavor, tuple[Version, ...]] = {
+    "valkey": ((7, 2, 15), (8, 0, 11), (8, 1, 10), (9, 0, 6), (9, 1, 2)),  # valkey-io/valkey#3984
+    "redis": ((8, 4, 4),),  # redis/redis#14545
+}
 
 
 def can_replicate(replica: Release, primary: Release) -> bool:
@@ -214,6 +224,12 @@ def has_lua_module(server: Release) -> bool:
 def escapes_quotes(server: Release) -> bool:
     """Return whether `MONITOR` escapes quotes and backslashes: not in 8.1.0 and 8.1.1 (valkey-io/valkey#2035)."""
     return not (server.flavor == "valkey" and (8, 1, 0) <= server.version < (8, 1, 2))
+
+
+def checks_acl_on_replay(server: Release) -> bool:
+    """Return whether a server skips the commands of a transaction in its AOF that the user default may not run."""
+    fixes = _REPLAY_FIXES[server.flavor]
+    return server.version < next((fix for fix in fixes if fix[:2] == server.version[:2]), fixes[-1])
 
 
 def has_bundled_modules(server: Release) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -11,9 +12,18 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.users import AclRules, Users, acl_sync_commands, parse_acl_list
+from valkey_bootstrap.reconcile.rules.users import (
+    ROLE_PREFIX,
+    AclRules,
+    Users,
+    acl_set_command,
+    acl_sync_commands,
+    entry_name,
+    entry_words,
+    parse_acl_list,
+)
 
-_TEMP_USER_PREFIX = "valkey-bootstrap:trial:"
+_TEMP_PREFIX = "valkey-bootstrap:trial:"
 """The name prefix of the temporary users that validate rules. They are disabled, and exist for one round trip."""
 
 
@@ -21,7 +31,7 @@ async def read_node_users(node: str, clients: Clients) -> dict[str, AclRules]:
     """Return the users of a node. Raises `NodeFailed` if they cannot be listed."""
     (reply,) = await clients.read(node, ("ACL", "LIST"))
     users = _parse_users(node, reply)
-    return {name: rules for name, rules in users.items() if not name.startswith(_TEMP_USER_PREFIX)}
+    return {name: rules for name, rules in users.items() if _TEMP_PREFIX not in name}
 
 
 async def read_users(clients: Clients) -> dict[str, dict[str, AclRules]]:
@@ -31,7 +41,7 @@ async def read_users(clients: Clients) -> dict[str, dict[str, AclRules]]:
 
 
 def _parse_users(node: str, reply: Reply) -> dict[str, AclRules]:
-    if isinstance(reply, list) and all(str(line).startswith("user ") for line in reply):
+    if isinstance(reply, list) and all(str(line).startswith(("user ", ROLE_PREFIX)) for line in reply):
         return parse_acl_list(reply)
     reason = reply.text if isinstance(reply, ServerError) else "its reply is not a list of users"
     raise NodeFailed(
@@ -65,30 +75,45 @@ async def validate_rules(
 ) -> AclValidation:
     """Validate rules on a server without applying them to real users. Only a server knows which are equivalent.
 
-    `commands`: user -> commands that are checked against the rules, but not run.
+    `users` includes their roles. `commands`: user -> commands that are checked against the rules, but not run.
     """
-    temp_names = {name: f"{_TEMP_USER_PREFIX}{number}" for number, name in enumerate(users)}
-    if not temp_names:
+    if not users:
         return AclValidation()
     checks = [(name, command) for name, user_commands in (commands or {}).items() for command in user_commands]
-    setusers = [("ACL", "SETUSER", temp_names[name], "reset", *rules.tokens, "off") for name, rules in users.items()]
-    dry_runs = [("ACL", "DRYRUN", temp_names[name], *command) for name, command in checks]
-    deluser = ("ACL", "DELUSER", *temp_names.values())
-    *replies, lines, _ = await clients.read(node, *setusers, *dry_runs, ("ACL", "LIST"), deluser)
-    listed = _parse_users(node, lines)
+    users = dict(sorted(users.items(), key=lambda entry: not entry[0].startswith(ROLE_PREFIX)))
+    temporary = {_temporary_name(name): _to_temporary(name, rules) for name, rules in users.items()}
+    setusers = [acl_set_command(name, rules) for name, rules in temporary.items()]
+    dry_runs = [("ACL", "DRYRUN", _TEMP_PREFIX + name, *command) for name, command in checks]
+    deletions = list(acl_sync_commands(temporary, {}))
+    replies = await clients.read(node, *setusers, *dry_runs, ("ACL", "LIST"), *deletions)
+    set_replies, check_replies = replies[: len(setusers)], replies[len(setusers) :]
+    listed = _parse_users(node, check_replies[len(checks)])
 
     validation = AclValidation()
-    for name, reply in zip(users, replies[: len(setusers)], strict=True):
+    for name, reply in zip(users, set_replies, strict=True):
         if isinstance(reply, ServerError):
             validation.refused[name] = reply.text
         else:
-            validation.users[name] = _with_enabled_flag(listed[temp_names[name]].tokens, on=users[name].enabled)
-    for (name, command), reply in zip(checks, replies[len(setusers) :], strict=True):
+            validation.users[name] = _from_temporary(listed[_temporary_name(name)], on=users[name].enabled)
+    for (name, command), reply in zip(checks, check_replies, strict=False):
         if reply != "OK":
             validation.forbidden.setdefault(name, []).append(command)
     return validation
 
 
-def _with_enabled_flag(tokens: Iterable[str], *, on: bool) -> AclRules:
-    """Return the rules of a temporary user with the on/off flag of the real user."""
-    return AclRules(tuple("on" if on and rule == "off" else rule for rule in tokens))
+def _temporary_name(key: str) -> str:
+    keyword, name = entry_words(key)
+    return entry_name(keyword, _TEMP_PREFIX + name)
+
+
+def _to_temporary(name: str, rules: AclRules) -> AclRules:
+    """Return the rules for a temporary user, which is disabled and has temporary roles, or for such a role."""
+    if name.startswith(ROLE_PREFIX):
+        return rules
+    tokens = (re.sub("(?<=[=,])", _TEMP_PREFIX, rule) if rule.startswith("role=") else rule for rule in rules.tokens)
+    return AclRules((*tokens, "off"))
+
+
+def _from_temporary(rules: AclRules, *, on: bool) -> AclRules:
+    """Return the rules of a temporary user with the on/off flag and the roles of the real user."""
+    return AclRules(tuple("on" if on and rule == "off" else rule.replace(_TEMP_PREFIX, "") for rule in rules.tokens))

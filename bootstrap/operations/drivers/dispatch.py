@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import ModeDriver
 from valkey_bootstrap.operations.nodes.safeguards import before_start, before_stop
+from valkey_bootstrap.operations.nodes.startup_users import startup_users
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, ignore_progress
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.deployment import Deployment
@@ -34,7 +35,8 @@ async def start_nodes(ctx: ManagedContext, names: Collection[str] | None = None,
     if not disposable:
         await driver_for(ctx.deployment).kill_stale_replicas(ctx, names)
     await before_start(ctx, names, disposable=disposable)
-    return await driver_for(ctx.deployment).start(ctx, names, disposable=disposable)
+    async with startup_users(ctx, names):
+        return await driver_for(ctx.deployment).start(ctx, names, disposable=disposable)
 
 
 async def start_if_stopped(

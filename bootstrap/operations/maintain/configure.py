@@ -280,7 +280,7 @@ def _refuse_reserved_keys(cluster: str, request: _ConfigRequest) -> None:
             raise UsageError(
                 "a password cannot be changed as a setting, which would expose it", code="bad-setting", hint=hint
             )
-        if key in ("user", "aclfile"):
+        if key in ("user", "role", "aclfile"):
             hint = f"write them to a file and run `valkey-bootstrap set {cluster} --acl-file FILE`"
             raise UsageError("users cannot be changed as a setting", code="bad-setting", hint=hint)
         reason = _why_unchangeable(key, request)

@@ -10,7 +10,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.nodes.unsaved_users import NodeUsers, classify_change, compare_users, saved_users
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.rules.users import AclRules
+from valkey_bootstrap.reconcile.rules.users import ROLE_PREFIX, AclRules, inconsistent_users
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ async def list_users(cluster: ManagedDeployment, running: Clients) -> tuple[User
         rules |= {name: users.live[name] for name in users.changed if name in users.live}
     if not by_node:
         rules = await saved_users(cluster, min(cluster.record.with_files, default=cluster.nodes[0].name))
-    return tuple(_build_user(name, rules[name], by_node) for name in sorted(rules))
+    return tuple(_build_user(name, rules[name], by_node) for name in sorted(rules) if not name.startswith(ROLE_PREFIX))
 
 
 def _build_user(name: str, rules: AclRules, by_node: Mapping[str, NodeUsers]) -> User:
@@ -58,5 +58,5 @@ def _build_user(name: str, rules: AclRules, by_node: Mapping[str, NodeUsers]) ->
         passwords=rules.password_count if rules.needs_password else None,
         permissions=" ".join(rules.permissions),
         by_hand={node: classify_change(users, name) for node, users in by_node.items() if name in users.changed},
-        differs=len({users.live.get(name) for users in by_node.values()}) > 1,
+        differs=name in inconsistent_users({node: users.live for node, users in by_node.items()}),
     )

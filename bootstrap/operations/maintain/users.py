@@ -50,7 +50,13 @@ from valkey_bootstrap.planning.server_config import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
-from valkey_bootstrap.reconcile.rules.users import AclRules, Users, inconsistent_users, representative_node
+from valkey_bootstrap.reconcile.rules.users import (
+    AclRules,
+    Users,
+    inconsistent_users,
+    representative_node,
+    with_replay_rules,
+)
 from valkey_bootstrap.reconcile.users import sync_users, validate_rules
 from valkey_bootstrap.text import listing, plural
 
@@ -155,7 +161,7 @@ async def _users_from_acl(
 ) -> tuple[Users, Users]:
     """Return the users that result from an ACL file, both as written and as servers list them."""
     old_user = cluster.spec.user or DEFAULT_USER
-    written = parse_acl_users(acl) | missing_users(acl, user, before.to_store[old_user])
+    written = with_replay_rules(parse_acl_users(acl) | missing_users(acl, user, before.to_store[old_user]))
     return written, await _validate_users(cluster, running, written, line_numbers(acl), user, before.live[old_user])
 
 
@@ -298,7 +304,5 @@ async def _check_own_user(cluster: ManagedDeployment, running: Clients, users: N
     """Raise `UsageError` if storing a manual change to the cluster's own user would cause a lockout."""
     user = cluster.spec.user or DEFAULT_USER
     if user in users.changed:
-        validation = await validate_rules(
-            running.names[0], running, {user: users.live[user]}, {user: required_commands(cluster)}
-        )
+        validation = await validate_rules(running.names[0], running, users.live, {user: required_commands(cluster)})
         refuse_acl_lockout(cluster, user, validation, "keeping the users")

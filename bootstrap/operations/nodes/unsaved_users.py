@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hides_state
-from valkey_bootstrap.reconcile.rules.users import AclRules, Users, differing_users
+from valkey_bootstrap.reconcile.rules.users import ROLE_PREFIX, AclRules, Users, differing_users
 from valkey_bootstrap.reconcile.users import read_node_users, validate_rules
 from valkey_bootstrap.text import listing
 
@@ -65,7 +65,7 @@ async def compare_users(cluster: ManagedDeployment, node: str, clients: Clients)
     """Return a running node's live and saved users. Raises `NodeFailed` if it does not report them."""
     live = await read_node_users(node, clients)
     written = await saved_users(cluster, node)
-    differing = {name: rules for name, rules in written.items() if rules != live.get(name)}
+    differing = {name: rules for name, rules in written.items() if rules != live.get(name) or ROLE_PREFIX in name}
     validation = await validate_rules(node, clients, differing)
     saved = written | validation.users
     own_user = cluster.spec.user or DEFAULT_USER

@@ -9,7 +9,15 @@ from typing import NamedTuple
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.connections.base import Unreachable
-from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
+from valkey_bootstrap.reconcile.rules.users import (
+    DISABLED_RULES,
+    UNRESTRICTED_RULES,
+    AclRules,
+    Users,
+    entry_name,
+    entry_words,
+    with_replay_rules,
+)
 from valkey_bootstrap.text import listing
 
 ACL_PASSWORD_HINT = "pass the password from the ACL file to `create` with --password-file"  # noqa: S105 - a hint
@@ -22,10 +30,10 @@ class _AclLine(NamedTuple):
 
     @property
     def user(self) -> str | None:
-        """The user that the line defines, or None if it is not a user definition."""
+        """The user or the role that the line defines, or None if it is no such definition."""
         match self.tokens:
-            case ["user", name, *_]:
-                return name
+            case ["user" | "role" as keyword, name, *_]:
+                return entry_name(keyword, name)
             case _:
                 return None
 
@@ -132,7 +140,7 @@ def without_passwords(content: bytes) -> bytes:
 
 def render_acl_file(users: Users) -> bytes:
     """Render the ACL file for these users, with password hashes instead of passwords."""
-    lines = (" ".join(("user", name, *rules.hashed().tokens)) for name, rules in users.items())
+    lines = (" ".join((*entry_words(name), *rules.hashed().tokens)) for name, rules in with_replay_rules(users).items())
     return "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
 
 
@@ -142,7 +150,9 @@ def complete_acl_file(text: str, own_user: str, own_rules: AclRules) -> bytes:
     Line numbers are preserved, because servers report them when they reject a rule.
     """
     lines = [""] * len(text.removesuffix("\n").split("\n"))
+    users = with_replay_rules(parse_acl_users(text))
     for line in _parse_lines(text):
-        lines[line.number - 1] = " ".join(line.tokens)
+        tokens = (*line.tokens[:2], *users[DEFAULT_USER].tokens) if line.user == DEFAULT_USER else line.tokens
+        lines[line.number - 1] = " ".join(tokens)
     normalized = "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
     return normalized + render_acl_file(missing_users(text, own_user, own_rules))

@@ -21,6 +21,10 @@ _SWITCHES = {"on": True, "off": False, "reset": False}
 _COMMAND_RULE = re.compile(r"[+-][\w.|-]+")
 _SUBCOMMAND_RULE = re.compile(r"[+-][\w.-]+\|[\w.-]+")
 ALL_PERMISSIONS = ("~*", "&*", "+@all")
+PERMISSION_ALIASES = {"allkeys": "~*", "allchannels": "&*", "allcommands": "+@all"}
+ROLE_PREFIX = "role "
+"""An ACL role of Valkey 9.2 is held like a user, under its name with this prefix. No user's name has a space."""
+_ROLE_RESET = ("clearselectors", "resetkeys", "resetchannels", "alldbs", "-@all")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -68,6 +72,18 @@ class AclRules:
         tokens = self.tokens
         resets = [index for index, rule in enumerate(tokens) if rule.lower() == "reset"]
         return tuple(rule for rule in tokens[max(resets, default=0) :] if not _is_auth_rule(rule))
+
+    @property
+    def roles(self) -> list[str]:
+        """The keys in `Users` of the user's roles."""
+        lists = [rule.removeprefix("role=") for rule in self.tokens if rule.startswith("role=")]
+        return [ROLE_PREFIX + name for names in lists for name in names.split(",")]
+
+    @property
+    def allows_all_writes(self) -> bool:
+        """Whether the user has all commands and keys. Channels do not count."""
+        rules = {PERMISSION_ALIASES.get(rule, rule) for rule in self.permissions}
+        return {rule for rule in rules if not rule.startswith(("&", "resetchannels"))} == {"~*", "+@all"}
 
     def with_permissions_of(self, other: AclRules) -> AclRules:
         return AclRules((*filter(_is_auth_rule, self.tokens), *other.permissions))
@@ -125,7 +141,24 @@ Users = Mapping[str, AclRules]
 
 UNRESTRICTED_RULES = AclRules(("on", "nopass", *ALL_PERMISSIONS))
 """The rules of the default user on a server that does not configure it."""
-DISABLED_RULES = AclRules(("off", "resetchannels", "-@all"))
+DISABLED_RULES = AclRules(("off", *ALL_PERMISSIONS))
+"""The rules of a disabled default user. Many servers replay the transactions in their AOF with its permissions."""
+
+
+def with_replay_rules(users: Users) -> Users:
+    """Return the users, with `DISABLED_RULES` for a default user that is disabled and lacks permissions."""
+    default = users.get(DEFAULT_USER, DISABLED_RULES)
+    return users if default.enabled or default.allows_all_writes else {**users, DEFAULT_USER: DISABLED_RULES}
+
+
+def entry_name(keyword: str, name: str) -> str:
+    """Return the key in `Users` for a line that begins with ``user NAME`` or ``role NAME``."""
+    return ROLE_PREFIX + name if keyword == "role" else name
+
+
+def entry_words(key: str) -> tuple[str, str]:
+    """The inverse of `entry_name`."""
+    return ("role", key.removeprefix(ROLE_PREFIX)) if key.startswith(ROLE_PREFIX) else ("user", key)
 
 
 def hash_password(password: str) -> str:
@@ -134,16 +167,17 @@ def hash_password(password: str) -> str:
 
 
 def parse_acl_list(lines: Iterable[str]) -> dict[str, AclRules]:
-    """Return the users in a reply to `ACL LIST`, whose lines are ``user NAME RULE...``."""
+    """Return the users in a reply to `ACL LIST`, whose lines are ``user NAME RULE...`` or ``role NAME RULE...``."""
     users = {}
     for line in lines:
-        _, name, *tokens = line.split(" ")
-        users[name] = AclRules.from_acl_list(tokens)
+        keyword, name, *tokens = line.split(" ")
+        users[entry_name(keyword, name)] = AclRules.from_acl_list(tokens)
     return users
 
 
 def differing_users(left: Users, right: Users) -> list[str]:
-    """Return the users that exist on only one side, or whose rules differ."""
+    """Return the users that exist on only one side, or whose rules differ in their effect on clients."""
+    left, right = with_replay_rules(left), with_replay_rules(right)
     return sorted(name for name in left.keys() | right.keys() if left.get(name) != right.get(name))
 
 
@@ -165,8 +199,22 @@ def acl_sync_commands(current: Users, desired: Users) -> Iterator[Command]:
 
     Unlike `ACL LOAD`, they need no ACL file, and they keep the connections of the remaining users open.
     """
-    for name in differing_users(current, desired):
-        if name in desired:
-            yield ("ACL", "SETUSER", name, "reset", *desired[name].tokens)
-        elif name != DEFAULT_USER:
-            yield ("ACL", "DELUSER", name)
+    # A role has to exist for as long as a user has it.
+    names = sorted(differing_users(current, desired), key=lambda name: not name.startswith(ROLE_PREFIX))
+    for name in filter(desired.__contains__, names):
+        if name == DEFAULT_USER and not desired[name].enabled:
+            # Its open connections would get the permissions of `DISABLED_RULES`.
+            yield ("ACL", "SETUSER", name, "off")
+            yield ("CLIENT", "KILL", "USER", name)
+        yield acl_set_command(name, desired[name])
+    for name in reversed(names):
+        if name not in desired and name != DEFAULT_USER:
+            keyword, own_name = entry_words(name)
+            yield ("ACL", f"DEL{keyword.upper()}", own_name)
+
+
+def acl_set_command(key: str, rules: AclRules) -> Command:
+    """Return the command that replaces the rules of a user or a role."""
+    keyword, name = entry_words(key)
+    reset = _ROLE_RESET if keyword == "role" else ("reset",)
+    return ("ACL", f"SET{keyword.upper()}", name, *reset, *rules.tokens)

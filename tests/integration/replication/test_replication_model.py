@@ -9,7 +9,8 @@ import random
 import pytest
 
 from tests.support.commands.replication_model import STEPS, ReplicatedModel
-from tests.support.prerequisites import THOROUGH
+from tests.support.prerequisites import THOROUGH, find_server
+from valkey_bootstrap import Login
 from valkey_bootstrap.operations.state.policy_table import CLUSTER_ONLY_ROWS, POLICY_TABLE
 
 MODES = ["standalone", "sentinel"]
@@ -22,12 +23,30 @@ async def model(request, processes, monkeypatch, tmp_path):
     return await ReplicatedModel.create(processes.spec(mode=request.param, replicas=2), monkeypatch, tmp_path)
 
 
-@pytest.mark.parametrize("model", MODES, indirect=True)
-@pytest.mark.parametrize("seed", range(SEQUENCES))
-async def test_any_sequence_of_steps(model, seed):
+async def take_random_steps(model, seed):
     chance = random.Random(f"{model.cluster.mode} {seed}")
     for _ in range(LENGTH):
         await model.take(chance.choice(list(STEPS)), killed=chance.choice([None, chance.randint(0, 12)]))
+
+
+@pytest.mark.parametrize("model", MODES, indirect=True)
+@pytest.mark.parametrize("seed", range(SEQUENCES))
+async def test_any_sequence_of_steps(model, seed):
+    await take_random_steps(model, seed)
+    await model.follow_the_advice()
+
+
+@pytest.mark.sampled("standalone-None")
+@pytest.mark.parametrize("acl", [None, "user default on nopass ~* +get"])
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("seed", range(SEQUENCES))
+async def test_any_sequence_of_steps_with_a_user_on_redis_7(processes, monkeypatch, tmp_path, mode, acl, seed):
+    """This server replays transactions with the permissions of the user default."""
+    login = Login(generate=True, acl=acl)
+    spec = processes.spec(mode=mode, replicas=2, server=find_server("redis-7.0"), user="app", login=login)
+    model = await ReplicatedModel.create(spec, monkeypatch, tmp_path)
+    await take_random_steps(model, seed)
+    await model.take("stop")
     await model.follow_the_advice()
 
 

@@ -29,6 +29,8 @@ _NO_AUTO_FAILOVER = {"down-after-milliseconds": "600000"}
 
 _MICROSECONDS_PER_KEY = 20_000
 
+_SCRIPT = "redis.call('SET', KEYS[1], 1) return redis.call('SET', KEYS[2], 1)"
+
 _RUNTIME_EFFECTS = ("start", "control", "put", "amend", "store_state")
 _MUTATING_COMMANDS = ("REPLICAOF", "CLIENT", "CONFIG", "ACL", "FLUSHDB", "RESTORE")
 
@@ -207,10 +209,12 @@ class ReplicatedModel:
     # Invariants.
 
     async def _write(self):
-        """Try to write a new key to every server. It must survive if `required_acks` replicas acknowledge it."""
+        """Try a transaction and a script on every server. Their keys must survive if `required_acks` replicas ack."""
         deployment = self.cluster._deployment
         servers = await deployment.runtime.inspect(deployment.name)
         key = f"key{len(self.history)}"
+        names = [key, *(f"{key}-{kind}" for kind in ("multi", "script1", "script2"))]
+        writes = [("MULTI",), ("SET", key, "1"), ("SET", names[1], "1"), ("EXEC",), ("EVAL", _SCRIPT, "2", *names[2:])]
         writable = []
         async with deployment.clients() as clients:
             for name in clients.names:
@@ -218,13 +222,13 @@ class ReplicatedModel:
                     continue
                 # A killed command may have left a pause, or a password that is not stored yet.
                 with suppress(NodeFailed):
-                    _, written, acks = await clients.run(
-                        name, ("CLIENT", "UNPAUSE"), ("SET", key, "1"), ("WAIT", "2", "200")
+                    *_, written, scripted, acks = await clients.run(
+                        name, ("CLIENT", "UNPAUSE"), *writes, ("WAIT", "2", "200")
                     )
-                    if written == "OK":
+                    if written == ["OK", "OK"]:
                         writable.append(name)
-                    if written == "OK" and acks in range(self.required_acks, 3):
-                        self.keys.add(key)
+                    if (written, scripted) == (["OK", "OK"], "OK") and acks in range(self.required_acks, 3):
+                        self.keys.update(names)
         assert len(writable) <= 1, f"{self}\n{writable} take writes"
 
     async def follow_the_advice(self):

@@ -33,10 +33,10 @@ OWN_LINE = f"on #{hash_password('own')} ~* &* +@all"
 @pytest.mark.parametrize(
     ("text", "user", "added"),
     [
-        ("user app on", "app", ["user default off resetchannels -@all"]),
+        ("user app on", "app", ["user default off ~* &* +@all"]),
         ("user app on\n", "default", [f"user default {OWN_LINE}"]),
         ("user default on nopass", "ops", [f"user ops {OWN_LINE}"]),
-        ("user default off\nuser ops on", "ops", []),
+        ("user default off ~* &* +@all\nuser ops on", "ops", []),
     ],
 )
 def test_a_file_gets_the_users_that_it_lacks(text, user, added):

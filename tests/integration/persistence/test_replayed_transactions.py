@@ -1,0 +1,123 @@
+"""Transactions and scripts survive a restart, whatever the user default may do."""
+
+import socket
+
+import pytest
+import redis
+
+import valkey_bootstrap
+from tests.support.commands.rigs import every_mode, open_rig
+from tests.support.raw_client import ask
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.runtimes import runtime_for
+
+pytestmark = pytest.mark.servers
+
+ADMIN = ("--nodes", 2, "--replicas", 1, "--user", "app", "--generate-password")
+READER = "user default on nopass ~* +get +ping"
+SCRIPT = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 2)"
+
+
+@pytest.fixture
+def acl(tmp_path):
+    def write(line):
+        (tmp_path / "users.acl").write_text(line)
+        return ("--acl-file", tmp_path / "users.acl")
+
+    return write
+
+
+def write_in_transaction(rig):
+    rig.ok("cli", "EVAL", SCRIPT, 2, "{k}1", "{k}2")
+
+
+def assert_survives_restart(rig):
+    assert "manually" not in rig.stderr("stop")
+    rig.ok("start")
+    assert rig.ok("cli", "EXISTS", "{k}1", "{k}2") == "2\n"
+
+
+def assert_default_only_reads(rig):
+    for port in rig.ports():
+        assert ask(port, "PING")
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            ask(port, "DBSIZE")
+
+
+@pytest.mark.sampled("cluster-None", "sentinel-user default off")
+@pytest.mark.parametrize("line", [None, "user default off"])
+@every_mode
+def test_a_disabled_default(processes, acl, line):
+    processes.ok(*ADMIN, *(acl(line) if line else ()))
+    write_in_transaction(processes)
+    assert_survives_restart(processes)
+    with pytest.raises(redis.AuthenticationError):
+        ask(processes.ports()[0], "GET", "{k}1")
+
+
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
+def test_a_restricted_default(rig, acl):
+    rig.ok(*ADMIN, *acl(READER))
+    write_in_transaction(rig)
+    assert_survives_restart(rig)
+    assert_default_only_reads(rig)
+    assert [user["name"] for user in rig.json("set")["users"]] == ["app", "default"]
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_default_that_is_the_admin_user_and_was_restricted_by_a_rewrite(processes):
+    rig = processes
+    rig.ok("--nodes", 2, "--replicas", 1)
+    rig.ok("cli", "EVAL", "redis.call('SET', KEYS[1], 1) redis.call('APPEND', KEYS[2], 2)", 2, "{k}1", "{k}2")
+    rig.ok("call", "ACL", "SETUSER", "default", "-append")
+    rig.ok("call", "CONFIG", "REWRITE")
+    for _ in range(2):
+        assert_survives_restart(rig)
+        assert "-append" in rig.ok("cli", "ACL", "LIST")
+    assert "valkey-bootstrap:default" not in (rig.directory / rig.node(0) / "valkey.conf").read_text()
+
+
+@pytest.mark.sampled("docker-standalone", "process-cluster")
+@every_mode
+async def test_a_stored_default_without_permissions(rig, acl):
+    rig.ok(*ADMIN, *acl("user default off"))
+    write_in_transaction(rig)
+    rig.ok("call", "ACL", "SETUSER", "default", "reset")
+    rig.ok("call", "ACL", "SAVE")
+    assert_survives_restart(rig)
+    stored = await runtime_for(ClusterSpec(**rig.spec()), rig.runtime).read(rig.name, rig.node(0), "users.acl")
+    assert b"user default off ~* &* +@all\n" in stored
+
+
+@pytest.mark.sampled("cluster")
+@every_mode
+async def test_the_next_start_restores_the_default_that_a_killed_one_left_disabled(processes, acl, monkeypatch):
+    async def die(*_):
+        raise SystemError
+
+    rig = processes
+    rig.ok(*ADMIN, *acl(READER))
+    write_in_transaction(rig)
+    rig.ok("stop")
+    monkeypatch.setattr("valkey_bootstrap.operations.nodes.startup_users._restore_default", die)
+    with pytest.raises(SystemError):
+        await (await valkey_bootstrap.attach(rig.name, **rig.where)).start()
+    with pytest.raises(redis.AuthenticationError):
+        ask(rig.ports()[0], "PING")
+    rig.ok("start")
+    assert_default_only_reads(rig)
+    assert_survives_restart(rig)
+
+
+def test_an_anonymous_connection_ends_when_default_is_disabled(tmp_path, acl):
+    with open_rig("process", tmp_path / "state", "redis-7.0", "standalone") as rig:
+        rig.ok(*ADMIN, *acl(READER))
+        with socket.create_connection(("127.0.0.1", rig.ports()[0]), timeout=30) as anonymous:
+            anonymous.sendall(b"PING\r\n")
+            assert anonymous.recv(100) == b"+PONG\r\n"
+            rig.ok("set", *acl("user default off"))
+            assert anonymous.recv(100) == b""
+        write_in_transaction(rig)
+        assert_survives_restart(rig)
