@@ -21,6 +21,8 @@ from valkey_bootstrap.text import listing
 _FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
 """A primary's reply to a replica whose user lacks permission to replicate."""
 
+_REWRITE_STATUS = "aof_last_bgrewrite_status"
+
 AUTH_NOT_CONFIGURED = "without any password configured"
 """The reply of a server without a password to AUTH without a username."""
 
@@ -125,9 +127,13 @@ def check_persistence(evidence: Evidence) -> Iterator[Finding]:
     files = {"aof_last_write_status": "its AOF", "rdb_last_bgsave_status": "a snapshot"}
     for name, details in evidence.details.items():
         failing = {status: label for status, label in files.items() if details.info.get(status, "ok") != "ok"}
+        if details.info.get("aof_enabled") == "1" and details.info.get(_REWRITE_STATUS) == "err":
+            failing[_REWRITE_STATUS] = "a rewritten AOF"
         if failing and not evidence.refusals.get(name, "").startswith("MISCONF"):
             message = f"cannot write {listing(list(failing.values()))} to disk"
-            repair = SNAPSHOT_ADVICE if "rdb_last_bgsave_status" in failing else DISK_ADVICE
+            repair = DISK_ADVICE if failing.keys() == {"aof_last_write_status"} else SNAPSHOT_ADVICE
+            if _REWRITE_STATUS in failing:
+                repair += f"; then rewrite its AOF: {evidence.call_command('BGREWRITEAOF', nodes=[name])}"
             lines = evidence.grep_log(name, "fork: |No space left|Read-only|Permission denied|rror")
             yield Finding(name, "cannot-save", message, repair, "dir", lines[-1:], "warning")
 

@@ -87,6 +87,8 @@ def _is_longer(shard: ShardState, name: str) -> bool:
     """Return whether a server's AOF shows that the last primary's has lost its end."""
     files = shard.files[name]
     own_files = shard.files_of(shard.last_primary)
+    if name == shard.last_primary:
+        return False
     if not own_files.was_emptied:
         # A former primary may have writes that the failover has discarded.
         return files.continues(own_files) and (shard.has_crashed or name not in shard.former_primaries)
@@ -167,7 +169,7 @@ def _may_have_other_writes(shard: ShardState, name: str, primary: str, starting:
     # Case 1: the last primary is replaced, perhaps only because of modification times, which a copy may have changed.
     if name == shard.last_primary:
         is_refused = name in starting and primary not in {*starting, *shard.responding, *shard.unresponsive}
-        return not is_refused
+        return not (is_refused or own_files.contains(files))
 
     # Case 2: the primary stays stopped, has its keys in memory, or loads all of these writes.
     has_keys_in_memory = primary in shard.unresponsive or shard.is_up_to_date(primary)

@@ -22,6 +22,13 @@ _FIRST_WRITES_BYTES = 1024
 _FIRST_SELECT = re.compile(rb"\A\*2\r\n\$6\r\nSELECT\r\n\$\d+\r\n\d+\r\n")
 """A server begins each incremental file with this command, which other servers do not have at that position."""
 
+_MULTI, _EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
+_ANNOTATION = re.compile(rb"#(?:(?:TS|HDR):.*\n?|[A-Z]*\Z)")
+"""A line that a server adds of its own, as for ``aof-timestamp-enabled``. The last one may be incomplete."""
+
+_CUT_BYTES = 256
+"""More than an annotation and a `MULTI`, of which a tail may begin with a remainder."""
+
 
 @dataclass(frozen=True, slots=True)
 class DataFiles:
@@ -35,7 +42,8 @@ class DataFiles:
         header: the replication id and offset of the snapshot. An AOF has neither.
         written_at: when their remaining content was last written, as a Unix timestamp.
         rewritten_at: when the AOF's base file was written. A server syncs that file to disk.
-        tail: the last commands that were appended to the AOF since then.
+        tail: the last writes that were appended to the AOF since then.
+        is_tail_cut: whether there were more of them.
         has_earlier_data: whether the AOF has data before its tail, which cannot be compared.
         was_emptied: whether the AOF's last file is empty, and may have had writes that a power cut has erased.
     """
@@ -48,6 +56,7 @@ class DataFiles:
     written_at: float = 0.0
     rewritten_at: float = 0.0
     tail: bytes = field(default=b"", repr=False)
+    is_tail_cut: bool = False
     has_earlier_data: bool = False
     was_emptied: bool = False
 
@@ -67,10 +76,14 @@ class DataFiles:
         """Return whether this AOF has the last writes of the other, followed by writes that the other lacks."""
         return (_count_extra_bytes(self, other) or 0) > 0 and self.written_at > other.rewritten_at
 
-    def covers(self, other: DataFiles) -> bool:
-        """Return whether this AOF has all writes of the other. An earlier write that looks the same proves nothing."""
+    def contains(self, other: DataFiles) -> bool:
+        """Return whether this AOF has all writes of the other. A few writes that look the same prove nothing."""
         has_everything = not other.has_earlier_data and other.tail in self.tail
-        return has_everything or other.written_at < self.rewritten_at or _count_extra_bytes(self, other) == 0
+        return has_everything or (len(other.tail) >= _FIRST_WRITES_BYTES and self.continues(other))
+
+    def covers(self, other: DataFiles) -> bool:
+        """Return whether this AOF has all writes of the other: by their content, or by the time of its rewrite."""
+        return other.written_at < self.rewritten_at or _count_extra_bytes(self, other) == 0 or self.contains(other)
 
     def is_ahead_of(self, other: DataFiles) -> bool:
         """Return whether this AOF has later writes than the other: by their content, or else by their times."""
@@ -90,10 +103,10 @@ def _find_starts(files: DataFiles, within: DataFiles) -> list[int]:
     has_same_beginning = start == 0 and not (files.has_earlier_data or within.has_earlier_data)
     is_repeated = within.tail.find(first_writes, start + 1) >= 0 and not has_same_beginning
     # A whole tail begins at its rewrite.
-    began_earlier = len(files.tail) < TAIL_BYTES and files.rewritten_at < within.rewritten_at
+    began_earlier = not files.is_tail_cut and files.rewritten_at < within.rewritten_at
     if not first_writes or start < 0 or is_repeated or (start > 0 and began_earlier):
         return []
-    return [start] if files.tail.startswith(within.tail[start : start + len(files.tail)]) else []
+    return [start] if files.tail.startswith(memoryview(within.tail)[start : start + len(files.tail)]) else []
 
 
 class AofManifest(NamedTuple):
@@ -118,6 +131,23 @@ class AofFacts(NamedTuple):
     changed_at: Mapping[str, float]  # by path, also for the manifest; 0 for a missing file
 
 
+def _only_writes(tail: bytes) -> bytes:
+    """Remove what differs between a primary and its replica.
+
+    A primary also wraps a single write in a transaction if it replicates something else with it, such as `PUBLISH`.
+    """
+    start = _CUT_BYTES if len(tail) == TAIL_BYTES else 0
+    tail = _ANNOTATION.sub(b"", tail.rstrip(b"\0"))
+    # No server loads an unfinished transaction, so it has to be shorter than a finished one.
+    multi = tail.rfind(_MULTI)
+    missing_bytes = 1 if multi >= 0 and tail.find(_EXEC, multi) < 0 else 0
+    tail = tail.replace(_MULTI, b"").replace(_EXEC, b"")
+    last_command = tail[tail.rfind(b"*") :]
+    if _MULTI.startswith(last_command) or _EXEC.startswith(last_command):
+        missing_bytes += len(last_command)
+    return _FIRST_SELECT.sub(b"", tail[start : len(tail) - missing_bytes])
+
+
 def describe_aof(facts: AofFacts) -> DataFiles:
     """Return what an AOF holds. The first case that applies decides."""
     manifest = facts.manifest
@@ -134,17 +164,19 @@ def describe_aof(facts: AofFacts) -> DataFiles:
         return replace(files, corruption=f"{last} is missing")
 
     # Case 2: the last file has content. A power cut may have left zeros in place of its end.
-    tails = [tail.rstrip(b"\0") for tail in facts.tails]
+    has_content = [bool(tail.rstrip(b"\0")) for tail in facts.tails]
+    is_tail_cut = any(len(tail) == TAIL_BYTES for tail in facts.tails)
     header = parse_rdb_header(facts.base_prefix)
     has_base_data = header.has_data if header else bool(facts.base_prefix)
     files = replace(
         files,
-        has_data=has_base_data or any(tails),
+        has_data=has_base_data or any(has_content),
         rewritten_at=facts.changed_at.get(manifest.base, 0.0),
-        tail=b"".join(_FIRST_SELECT.sub(b"", tail) for tail in tails),
-        has_earlier_data=has_base_data or any(len(tail) == TAIL_BYTES for tail in facts.tails),
+        tail=b"".join(map(_only_writes, facts.tails)),
+        is_tail_cut=is_tail_cut,
+        has_earlier_data=has_base_data or is_tail_cut,
     )
-    if not tails or tails[-1]:
+    if not has_content or has_content[-1]:
         return files
 
     # Case 3: it has always been empty. A server creates it before it writes the manifest, so a later change means that

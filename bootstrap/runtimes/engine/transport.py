@@ -26,6 +26,8 @@ from valkey_bootstrap import platforms
 Connection: TypeAlias = Any
 """A socket, or an object that imitates one: the SDK's named pipe, or a paramiko channel."""
 
+_CHUNK_BYTES = 1 << 20
+
 
 class DirectAdapter(BaseAdapter):
     """A thread-safe transport adapter with one connection pool. Subclasses open the connections."""
@@ -55,7 +57,8 @@ class DirectAdapter(BaseAdapter):
                 connection.settimeout(timeout)
                 # The engine may respond before it has read the body.
                 with suppress(BrokenPipeError, ConnectionResetError):
-                    connection.sendall(_encode_request(request))
+                    for chunk in _encode_request(request):
+                        connection.sendall(chunk)
                 reply = on_failure.enter_context(HTTPResponse(connection, method=request.method))
                 exchanges.append((request, connection, reply))
             for _, _, reply in exchanges:
@@ -194,12 +197,16 @@ def _read_body(response: Response) -> None:
         response.raw = io.BytesIO(body.read())
 
 
-def _encode_request(request: PreparedRequest) -> bytes:
-    """Return a request as HTTP/1.1. `requests` has quoted its path, validated its headers and set its length."""
+def _encode_request(request: PreparedRequest) -> Iterator[bytes]:
+    """Yield a request as HTTP/1.1. `requests` has quoted its path, validated its headers and set its length."""
     headers = {**request.headers, "Host": "localhost", "Accept-Encoding": "identity"}
     lines = [f"{request.method} {request.path_url} HTTP/1.1".encode()]
     lines += [b"%s: %s" % (_to_bytes(name), _to_bytes(value)) for name, value in headers.items()]
-    return b"\r\n".join([*lines, b"", _to_bytes(request.body or b"")])
+    body: Any = request.body or b""
+    is_file = hasattr(body, "read")
+    yield b"\r\n".join([*lines, b"", b"" if is_file else _to_bytes(body)])
+    if is_file:
+        yield from iter(partial(body.read, _CHUNK_BYTES), b"")
 
 
 def _to_bytes(value: Any) -> bytes:

@@ -114,8 +114,24 @@ async def test_a_replica_replaces_a_primary_whose_aof_ends_with_zeros(processes)
     create_with_keys(processes)
     processes.kill()
     await erase_aof(processes, 0, kept=0.5, padding=bytes(4096))
-    assert f"{processes.node(0)} lacks the last writes" in processes.stderr("start")
+    assert f"over from {processes.node(0)}" in processes.stderr("start")
+    assert not list(processes.directory.glob("*/kept-*"))
     assert_no_key_is_lost(processes)
+
+
+@pytest.mark.sampled("sentinel")
+@every_mode
+async def test_the_longer_aof_wins_despite_timestamps_and_transactions_that_publish(processes):
+    rig = processes
+    rig.ok("--nodes", 2, "--replicas", 1, "--set", "aof-timestamp-enabled=yes", *without_elections(rig))
+    rig.ok("cli", "EVAL", "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'done', 1)", 1, "result")
+    rig.ok("cli", "DEL", "result")
+    rig.fill()
+    rig.await_replicas()
+    rig.kill()
+    await erase_aof(rig, 0, kept=0.5)
+    rig.ok("start")
+    assert_no_key_is_lost(rig)
 
 
 @pytest.mark.sampled("standalone")

@@ -140,3 +140,11 @@ def test_a_user_that_only_monitors_the_cluster_is_not_a_fault() -> None:
     assert not is_read_only_user(everywhere, views, ""), "clients log in as this user, too"
     assert not is_read_only_user({"shop1": everywhere["shop1"]}, views, "watch"), "one ACL differs from the others"
     assert not is_read_only_user({}, views, "watch")
+
+
+@pytest.mark.parametrize("aof_enabled", ["1", "0"])
+def test_a_failed_aof_rewrite_has_to_be_repeated(aof_enabled: str) -> None:
+    details = {"shop1": NodeDetails({"aof_enabled": aof_enabled, "aof_last_bgrewrite_status": "err"})}
+    findings = diagnose(Evidence(healthy(), details=details, cluster="shop"))
+    assert [finding.text for finding in findings] == ["cannot write a rewritten AOF to disk"] * int(aof_enabled)
+    assert all(finding.repair.endswith("call -c shop --node shop1 BGREWRITEAOF`") for finding in findings)

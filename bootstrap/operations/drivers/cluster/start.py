@@ -167,9 +167,9 @@ async def _choose_primaries(
     views |= {name: replace(views[name], synced=False) for name in behind}
     unchanged = set()
     outdated: set[str] = set()
-    for shard in await _read_shards(ctx, views, stopped, claims, data):
-        primary = choose_primary(shard)
-        await back_up_divergent_files(ctx, shard, primary, returning)
+    shards = {choose_primary(shard): shard for shard in await _read_shards(ctx, views, stopped, claims, data)}
+    await back_up_divergent_files(ctx, shards, returning)
+    for primary, shard in shards.items():
         if primary == shard.last_primary:
             unchanged.add(primary)
         elif shard.last_primary in stopped and not shard.is_up_to_date(primary):

@@ -7,7 +7,7 @@ offers no choice of successor.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
 import anyio
@@ -93,10 +93,9 @@ async def _back_up_lost_primary(ctx: ManagedContext, stale_successor: str) -> No
     primary = (await load_primaries(cluster)).current.primary
     files = (await inspect_data(cluster.runtime, cluster.record, [primary]))[primary]
     if files.has_data and primary != stale_successor:
-        location = await copy_data_files(cluster, primary, files)
-        ctx.reporter.warn(
-            f"{stale_successor} has not synced since it started: the data of {primary} is kept as {location}"
-        )
+        async with AsyncExitStack() as copies:
+            kept = await copy_data_files(cluster, primary, files, copies, is_permanent=True)
+        ctx.reporter.warn(f"{stale_successor} has not synced since it started: the data of {primary} {kept}")
 
 
 def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:

@@ -77,7 +77,7 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
     if replicas:
         await check_target_ports(ctx, [record.primary], "a replica")
     if decision.shard is not None and not disposable:
-        await back_up_divergent_files(ctx, decision.shard, record.primary, names)
+        await back_up_divergent_files(ctx, {record.primary: decision.shard}, names)
     if decision.shard is not None and decision.needs_storing:
         with ctx.reporter.phase("lead", "Choosing the primary", f"{record.primary} is the primary"):
             if not disposable:

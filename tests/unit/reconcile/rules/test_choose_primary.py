@@ -1,5 +1,7 @@
 """Which data files a shard starts from."""
 
+from dataclasses import replace
+
 import pytest
 
 from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader, parse_rdb_header
@@ -101,8 +103,10 @@ def test_a_primary_returns_to_its_running_replica(of_primary, primary, kept):
     assert files_to_keep(shard, primary, ["p"]) == kept
 
 
-def aof(written_at, *, has_data=True, was_emptied=False):
-    return DataFiles(("aof",), has_data=has_data, written_at=written_at, was_emptied=was_emptied)
+def aof(written_at, *, has_data=True, has_earlier_data=True, was_emptied=False):
+    return DataFiles(
+        ("aof",), has_data=has_data, has_earlier_data=has_data, written_at=written_at, was_emptied=was_emptied
+    )
 
 
 @pytest.mark.parametrize(
@@ -157,14 +161,15 @@ LARGE = b"SET large %b\r\n" % HALF.hex().encode()
         pytest.param(appended(ALL), appended(ALL, 5.1), True, "p", [], id="equal"),
         pytest.param(appended(ALL), rewritten(writes(range(990, 1000))), True, "p", [], id="the replica synced late"),
         pytest.param(appended(ALL), appended(HALF, 9), True, "p", [], id="the replica lagged"),
-        pytest.param(appended(HALF), appended(ALL, 9), True, "r", ["p"], id="power cut"),
-        pytest.param(appended(HALF, 9), appended(ALL), False, "r", ["p"], id="the times mislead"),
-        pytest.param(appended(HALF[:-4]), appended(ALL), True, "r", ["p"], id="cut within a command"),
+        pytest.param(appended(HALF), appended(ALL, 9), True, "r", [], id="power cut"),
+        pytest.param(appended(HALF, 9), appended(ALL), False, "r", [], id="the times mislead"),
+        pytest.param(appended(HALF[:-4]), appended(ALL), True, "r", [], id="cut within a command"),
         pytest.param(appended(writes([7]), 9, 8), appended(HALF), True, "p", [], id="rewritten after the replica left"),
         pytest.param(appended(ALL * 2 + HALF), appended(ALL), False, "p", [], id="the same seed data again"),
-        pytest.param(appended(HALF), rewritten(writes(range(300, 1000))), True, "r", ["p"], id="the replica rewrote"),
-        pytest.param(rewritten(writes(range(300, 500))), appended(ALL), True, "r", ["p"], id="the primary rewrote"),
-        pytest.param(appended(INCR * 100), appended(INCR * 200), True, "r", ["p"], id="repeated from the start"),
+        pytest.param(appended(HALF), rewritten(writes(range(300, 1000))), True, "r", [], id="the replica rewrote"),
+        pytest.param(rewritten(writes(range(300, 500))), appended(ALL), True, "r", [], id="the primary rewrote"),
+        pytest.param(rewritten(writes([499])), appended(ALL), True, "r", ["p"], id="one write since its rewrite"),
+        pytest.param(appended(INCR * 100), appended(INCR * 200), True, "r", [], id="repeated from the start"),
         pytest.param(appended(INCR * 200), rewritten(INCR * 100), True, "p", ["r"], id="repeated writes, crash"),
         pytest.param(appended(INCR * 200), rewritten(INCR * 100), False, "p", [], id="repeated writes, shutdown"),
         pytest.param(appended(INCR * 200), rewritten(INCR * 100, 9), False, "p", ["r"], id="repeated, and later"),
@@ -205,10 +210,10 @@ def test_a_replaced_primary_is_kept_also_if_it_starts_later():
     assert files_to_keep(shard, choose_primary(shard), ["r"]) == ["p"]
 
 
-def test_tails_of_long_aofs_are_compared_whatever_their_rewrites(monkeypatch):
+def test_tails_of_long_aofs_are_compared_whatever_their_rewrites():
     size = len(HALF)
-    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.data_files.TAIL_BYTES", size)
     files = {"p": appended(ALL[-size - 999 : -999], rewritten_at=4), "r": rewritten(ALL[-size:])}
+    files = {name: replace(each, is_tail_cut=True) for name, each in files.items()}
     assert choose_primary(ShardState("p", {}, files=files)) == "r"
 
 
