@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import nullcontext
 
 import click
 
@@ -40,6 +41,12 @@ class GroupedCommand(click.Command):
     """A command whose help shows the everyday flags, then examples, and then the other flags under headings."""
 
     context_class: type[click.Context] = HelpContext
+
+    def invoke(self, ctx: click.Context) -> object:
+        # Some lines of the --config file are refused only once it is known that the cluster is new.
+        config = ctx.params.get("config")
+        with config.locating_problems(overrides=config.fields) if config else nullcontext():
+            return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         assert self.name is not None, "the decorator names every command"

@@ -7,15 +7,20 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, join_renames, rename_problems
+from valkey_bootstrap.errors import Problem, UsageError
+from valkey_bootstrap.planning.renamed_commands import (
+    RENAME_SETTING,
+    join_renames,
+    recorded_command_problems,
+    rename_problems,
+)
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, RESERVED_AT_CREATION
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, PERMISSION_ALIASES
 
 REPEATED_SETTINGS = frozenset({"save", "client-output-buffer-limit", RENAME_SETTING})
 """Settings that may appear on several lines, and accumulate."""
 
-_ALL_PERMISSIONS = {"allkeys": "~*", "allchannels": "&*", "allcommands": "+@all"}
 _PASSWORD_PREFIXES = (">", "#")
 _USER_FLAGS = ("on", "nopass", "alldbs", "sanitize-payload", "skip-sanitize-payload")
 
@@ -80,8 +85,8 @@ def _only_authenticates(args: Sequence[str]) -> bool:
     if list(args[:1]) != [DEFAULT_USER]:
         return False
     rules = {rule.lower() for rule in args[1:] if not rule.startswith(_PASSWORD_PREFIXES)}
-    permissions = {_ALL_PERMISSIONS.get(rule, rule) for rule in rules.difference(_USER_FLAGS)}
-    return "on" in rules and permissions == set(_ALL_PERMISSIONS.values())
+    permissions = {PERMISSION_ALIASES.get(rule, rule) for rule in rules.difference(_USER_FLAGS)}
+    return "on" in rules and permissions == set(ALL_PERMISSIONS)
 
 
 def _is_open_user(args: Sequence[str]) -> bool:
@@ -101,6 +106,12 @@ def required_protections(directives: Sequence[Directive]) -> dict[Protection, Di
         elif name == CLIENT_AUTH_SETTING and value.lower() != "no":
             required["TLS"] = directive
     return required
+
+
+def locate_deferred_problems(directives: Sequence[Directive]) -> dict[Problem, str]:
+    """Return the problems that only a new cluster has, each with the location of its line."""
+    renames = [line for line in directives if line.name == RENAME_SETTING]
+    return {found: line.location for line in renames for found in recorded_command_problems(join_renames(line.args))}
 
 
 def describe_skipped(directives: Sequence[Directive]) -> list[str]:

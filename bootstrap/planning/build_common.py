@@ -26,6 +26,7 @@ from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.plan import Container, Plan, PlannedNode, PlannedResource, RetainedChoices
 from valkey_bootstrap.planning.port_exposure import blocks_routed_access
+from valkey_bootstrap.planning.renamed_commands import RENAME_SETTING, recorded_command_problems
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
 from valkey_bootstrap.planning.server_config import (
     binds_beyond_loopback,
@@ -114,6 +115,7 @@ def check_initial_settings(spec: ClusterSpec) -> tuple[str, ...]:
     risks = find_startup_risks(spec, spec.settings)
     problems = [Problem("settings", risk.message, risk.hint(format_set_flags)) for risk in risks if risk.fatal]
     problems += _client_auth_problems(spec)
+    problems += recorded_command_problems(spec.settings.get(RENAME_SETTING, ""))
     if problems:
         raise SpecError(problems)
     return tuple(risk.as_warning(format_set_flags) for risk in risks)

@@ -24,6 +24,9 @@ NEEDED_COMMANDS = frozenset({
 })  # fmt: skip
 """The commands that this tool, the replicas or the Sentinels send under their original names."""
 
+_RECORDED_VERBS = re.compile("SET|ADD|PUSH|POP|MOVE|REM|DEL|EXPIRE|PERSIST|ACK|CLAIM")
+"""Servers record a write whose result may vary as another command with one of these verbs, such as SPOP as SREM."""
+
 
 def split_renames(value: str) -> list[tuple[str, str]]:
     """Return each command with its new name, which is "" for a disabled one. Raises `ValueError` for other text."""
@@ -52,6 +55,16 @@ def rename_problems(value: str) -> Iterator[Problem]:
         return
     for command, _ in renames:
         if command.upper() in NEEDED_COMMANDS:
-            message = f"{RENAME_SETTING} cannot be applied to {command.upper()}, which valkey-bootstrap needs"
-            hint = f"remove it, and give your application a user with the rule -{command.lower()} in --acl-file"
-            yield Problem("settings", message, hint)
+            yield _rename_problem(command, "which valkey-bootstrap needs")
+
+
+def recorded_command_problems(value: str) -> Iterator[Problem]:
+    """Yield the renames that replicas and the AOF could not follow. They only keep a cluster from being created."""
+    for command, _ in split_renames(value):
+        if _RECORDED_VERBS.search(command.upper()):
+            yield _rename_problem(command, "since servers may record other writes as such a command")
+
+
+def _rename_problem(command: str, reason: str) -> Problem:
+    hint = f"remove it, and give your application a user with the rule -{command.lower()} in --acl-file"
+    return Problem("settings", f"{RENAME_SETTING} cannot be applied to {command.upper()}, {reason}", hint)

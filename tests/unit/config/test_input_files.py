@@ -31,7 +31,7 @@ def test_the_configuration_file_of_a_server(tmp_path: Path) -> None:
     other.parent.mkdir()
     file.write_text(CONFIGURATION)
     other.write_text("maxmemory 1gb\ndir /srv\n")
-    fields, skipped, required = read_config(file)
+    fields, skipped, required, _ = read_config(file)
     assert required["password"].location == f"`{file}`, line 9"
     assert fields == {"settings": {"maxmemory": "1gb", "save": "900 1 300 10", "notify-keyspace-events": ""}}
     assert skipped == ["port (see --base-port)", "dir", "requirepass (see --password-file)"]
@@ -123,7 +123,7 @@ def test_settings_on_several_lines(tmp_path: Path) -> None:
 def test_toml(tmp_path: Path, text: str) -> None:
     file = tmp_path / "file"
     file.write_text(text)
-    assert read_config(file) == (tomllib.loads(text), (), {})
+    assert read_config(file) == (tomllib.loads(text), (), {}, {})
 
 
 def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
