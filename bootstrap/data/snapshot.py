@@ -85,9 +85,9 @@ def decode_expiry(stored: bytes, unit: int = 1) -> int:
     return max(int.from_bytes(stored, "little", signed=True) * unit, _MIN_EXPIRY)
 
 
-def encode_dump(kind: int, value: bytes) -> bytes:
-    """Return the `RESTORE` payload for a value."""
-    body = b"%c%b%b" % (rdb.TEMPLATE_HASHES.get(kind, kind), value, _DUMP_VERSIONS[kind])
+def encode_dump(kind: int, value: bytes, version: bytes = b"") -> bytes:
+    """Return the `RESTORE` payload for a value. Its RDB version is by default the oldest with its type."""
+    body = b"%c%b%b" % (rdb.TEMPLATE_HASHES.get(kind, kind), value, version or _DUMP_VERSIONS[kind])
     return body + _crc64(body).to_bytes(rdb.CHECKSUM_BYTES, "little")
 
 
@@ -118,6 +118,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             self.close()
             raise self.source_error("is not an RDB snapshot")
         self.only_database = only_database
+        self.dump_version = b""  # for `encode_dump`, if the target needs it
         self.functions: set[bytes] = set()
         self.is_aof_base = False
         self.trailing_bytes = 0
@@ -172,7 +173,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
     def iter_dump_chunks(self, key: Key) -> Iterator[bytes]:
         """Yield the same bytes as `encode_dump`, without holding them all in memory."""
         head = bytes([rdb.TEMPLATE_HASHES.get(key.kind, key.kind)]) + key.template
-        version = _DUMP_VERSIONS[key.kind]
+        version = self.dump_version or _DUMP_VERSIONS[key.kind]
         yield head
         yield from self.iter_chunks(key.start, key.end)
         yield version + self._checksum(key.start, key.end, before=head, after=version)

@@ -11,7 +11,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.binary_compat import with_rdb_version
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
-from valkey_bootstrap.operations.transfer.target_checks import LoadTarget, refuse_incompatible_data
+from valkey_bootstrap.operations.transfer.target_checks import LoadTarget, prepare_for_target
 from valkey_bootstrap.planning.server_config import server_modules
 from valkey_bootstrap.planning.server_versions import has_bundled_modules, is_untested
 from valkey_bootstrap.planning.site import ServerInfo
@@ -66,7 +66,7 @@ async def read_seed_data(
     if data.snapshots and is_untested(server):
         server = await with_rdb_version(server, runtime)
     has_modules = has_bundled_modules(server) or bool(server_modules(spec, server))
-    refuse_incompatible_data(data, LoadTarget(server, spec.settings, has_modules, spec.discovery.cluster_mode))
+    prepare_for_target(data, LoadTarget(server, spec.settings, has_modules, spec.discovery.cluster_mode))
     return data
 
 

@@ -190,12 +190,12 @@ class BatchReader:
                 yield strings.make_batch(database, self._owner_of, replace=self._replace)
                 strings = _StringBuffer()
             if pending.is_full:
-                yield self._make_batch(database, pending)
+                yield self._make_batch(database, pending, snapshot.dump_version)
                 pending = _KeyBuffer()
         if strings.count:
             yield strings.make_batch(database, self._owner_of, replace=self._replace)
         if pending.keys:
-            yield self._make_batch(database, pending)
+            yield self._make_batch(database, pending, snapshot.dump_version)
 
     def _buffer_small_keys(self, small: SmallKeys, strings: _StringBuffer, pending: _KeyBuffer) -> None:
         stored = small.raw_keys()
@@ -216,14 +216,14 @@ class BatchReader:
                 pending.values.append(value)
         pending.size += size
 
-    def _make_batch(self, database: int, pending: _KeyBuffer) -> Batch:
+    def _make_batch(self, database: int, pending: _KeyBuffer, dump_version: bytes) -> Batch:
         keys: defaultdict[str, list[SentKey]] = defaultdict(list)
         parts: defaultdict[str, list[bytes]] = defaultdict(list)
         command = self._head + b"%b" + self._tail
         slots = key_slots([name for name, _, _ in pending.keys])
         for key, value, slot in zip(pending.keys, pending.values, slots, strict=True):
             name, kind, expiry = key
-            dump = encode_dump(kind, value)
+            dump = encode_dump(kind, value, dump_version)
             primary = self._owner_of[slot]
             keys[primary].append(key)
             parts[primary].append(command % (len(name), name, len(str(expiry)), expiry, len(dump), dump))

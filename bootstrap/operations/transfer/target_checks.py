@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.data.mapped_file import MappedFile
-from valkey_bootstrap.data.rdb_format import NO_EVICT_VERSION, VALUE_FORMATS, VECTOR_SET
+from valkey_bootstrap.data.rdb_format import NO_EVICT_VERSION, VALUE_FORMATS, VECTOR_SET, VERSION_BYTES
 from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Snapshot
 from valkey_bootstrap.data.snapshot_summary import KeySample, SnapshotSummary
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.verify_keys import quote_name
-from valkey_bootstrap.planning.server_versions import can_read_rdb, describe_rdb_readers
+from valkey_bootstrap.planning.server_versions import can_read_rdb, converts_listpacks, describe_rdb_readers
 from valkey_bootstrap.planning.settings import normalize_value
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.text import MEGABYTE, listing, megabytes, plural
@@ -40,9 +40,11 @@ class LoadTarget(NamedTuple):
         return int(normalize_value(self.settings.get(setting, LIMITS[setting])))
 
 
-def refuse_incompatible_data(data: SourceData, target: LoadTarget) -> None:
-    """Raise `UsageError` if the target cannot accept all keys and commands."""
+def prepare_for_target(data: SourceData, target: LoadTarget) -> None:
+    """Choose how snapshots are sent. Raises `UsageError` if the target cannot accept all keys and commands."""
     for snapshot, summary in data.snapshots.items():
+        is_converted = converts_listpacks(target.server, snapshot.rdb_version)
+        snapshot.dump_version = snapshot.rdb_version.to_bytes(VERSION_BYTES, "little") if is_converted else b""
         _refuse_unreadable_keys(snapshot, summary, target)
         _refuse_missing_database(snapshot, max(summary.keys, default=0), target)
         _refuse_oversized_value(snapshot, quote_name(summary.largest_name), summary.largest + DUMP_OVERHEAD, target)

@@ -1,5 +1,7 @@
 """The types of newer servers are read, and unknown ones are named. `VALUES` are dumps of Redis 8.6.2 and 8.8.0."""
 
+from types import SimpleNamespace
+
 import anycrc
 import pytest
 
@@ -11,6 +13,8 @@ from valkey_bootstrap.data.snapshot_summary import scan_snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.transfer.batches import BatchReader
 from valkey_bootstrap.operations.transfer.save import Saved, _finalize_backup
+from valkey_bootstrap.operations.transfer.target_checks import LoadTarget, prepare_for_target
+from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS
 
 ID = "0000000000000001" * 2
@@ -120,3 +124,17 @@ def test_keys_of_slots_that_were_being_imported_are_skipped(tmp_path):
 def test_an_unknown_byte_in_an_old_format_is_corruption(tmp_path):
     with pytest.raises(UsageError, match="is damaged"):
         key_names(snapshot_file(tmp_path, b"REDIS0011", b"\x40\x01a\x00"))
+
+
+@pytest.mark.parametrize(
+    ("magic", "version", "label"),
+    [(b"REDIS0014", (8, 12, 2), 14), (b"REDIS0014", (8, 8, 0), 10), (b"REDIS0012", (8, 12, 2), 10)],
+)
+def test_redis_8_12_is_told_which_listpacks_it_has_to_convert(tmp_path, magic, version, label):
+    snapshot = open_snapshot(snapshot_file(tmp_path, magic, b"\x12\x01a\x01\x02\x03abc"))
+    data = SimpleNamespace(snapshots={snapshot: scan_snapshot(snapshot)}, scripts=[])
+    prepare_for_target(
+        data, LoadTarget(ServerInfo(path="server", flavor="redis", version=version), {}, has_modules=False)
+    )
+    [batch] = BatchReader(["primary"] * SLOTS, replace=False, use_mset=False).read_batches([snapshot])
+    assert b"abc" + label.to_bytes(2, "little") in b"".join(batch.packed["primary"])
