@@ -261,7 +261,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     pool = get_pool(request.config)
     deployment = find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)
     pool.details[run_ref.name] = ClusterDetails(deployment, run_ref.state_root, os.getpid())
-    pool.run_cluster = blocking.wrap_handle(blocking.run(lambda: api.attach_handle(deployment)))
+    pool.run_cluster = blocking.wrap_handle(blocking.run(lambda: api.attach_handle(deployment, run_ref)))
     return pool.run_cluster
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap import platforms
-from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.runtimes.fallback import SkippedEngine, can_be_skipped, describe_skipped_engine
 from valkey_bootstrap.runtimes.state_root import find_marked
 from valkey_bootstrap.text import listing
@@ -94,6 +94,9 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
             code="server-not-started",
             hint="call `monkey.patch_all()` without `thread=False`",
         )
+    is_marked = bool(await in_thread(find_marked, spec.state_root, spec.name))
+    if spec.runtime == "process" and is_marked:
+        await _refuse_twin(spec)
     if spec.runtime != "auto":
         return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner, probe=probe))
     if platforms.has_local_processes():
@@ -101,7 +104,6 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         if await processes.inventory(spec.name):
             reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
             return RuntimeChoice(processes, reason)
-    is_marked = bool(await in_thread(find_marked, spec.state_root, spec.name))
     if option := process_only_field(spec):
         inventory = await list_clusters(state_root=spec.state_root, name=spec.name, optional_engine=not is_marked)
         if not (inventory.clusters or (is_marked and inventory.errors)):
@@ -120,6 +122,19 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
             raise
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
         return await in_thread(_explain_fallback, processes, error, is_temporary=owner is not None)
+
+
+async def _refuse_twin(spec: ClusterSpec) -> None:
+    """Raise an error if new local processes would get the name of a cluster in containers, without its data."""
+    inventory = await list_clusters(state_root=spec.state_root, name=spec.name)
+    runtimes = {listed.record.runtime for listed in inventory.clusters}
+    if runtimes == {"docker"}:
+        hint = f"start it: `valkey-bootstrap start {spec.name}`; or create another one with --name"
+        raise Conflict(f'"{spec.name}" exists, but in containers', code="spec-differs", hint=hint)
+    if inventory.errors and not runtimes:
+        error = inventory.errors[0]
+        error.cli_hint += "; or choose another --name"
+        raise error
 
 
 def _in_containers_error(names: Sequence[str], error: RuntimeUnavailable) -> RuntimeUnavailable:

@@ -69,14 +69,15 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     """
     request = _SetRequest.pop_from(flags)
     request.validate()
-    ctx = ClusterCliContext(flags, *filter(None, [request.node]))
+    is_change = request.is_user_change or request.is_password_change or request.settings or request.unset
+    ctx = ClusterCliContext(flags, *filter(None, [request.node]), purpose="change" if is_change else "read")
     if dry_run:
         ctx.dry_run("Changes to", partial(_dry_run, ctx, request, timeout))
     elif request.is_user_change:
         _set_users(ctx, request, timeout)
     elif request.is_password_change:
         _set_password(ctx, request, timeout)
-    elif request.settings or request.unset:
+    elif is_change:
         _apply_settings(ctx, request, timeout)
     else:
         settings = ctx.run_on_cluster(lambda cluster: cluster.settings())

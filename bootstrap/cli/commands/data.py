@@ -37,7 +37,7 @@ def save(same_moment: bool, timeout: float, **flags: Any) -> None:
     if "://" in directory:
         hint = "specify a directory; to back up the servers at that address, add -c HOST:PORT"
         raise UsageError(f"`{directory}` is a URL, not a directory", code="bad-folder", hint=hint)
-    ctx = ClusterCliContext(flags)
+    ctx = ClusterCliContext(flags, purpose="read")
     saved = ctx.run_on_cluster(
         lambda cluster: cluster.save(directory, same_moment=same_moment, timeout=timeout, observer=ctx.progress)
     )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -49,7 +48,8 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
 
     Your own containers on a cluster's network are detached from it, and otherwise left alone.
 
-    Deleting a cluster that does not exist is not an error, unless the name looks like a typo.
+    Deleting a cluster that does not exist is not an error. But nothing is deleted if a name looks like a typo, or if
+    one of several is a node.
     """
     ctx = CliContext(flags)
     if sum((bool(flags["words"] or is_from_command_line("cluster") or flags["config"]), all_, orphans)) > 1:
@@ -144,18 +144,16 @@ class _ClusterDeleter:
                 self.errors.append(error)
             else:
                 selections[selection.choice.name] = selection
-        missing: defaultdict[Location, list[str]] = defaultdict(list)
+        if typos := await self._check_names(query, selections):
+            self.errors += typos
+            return
         for selection in selections.values():
             try:
-                if not await self._delete(selection):
-                    missing[selection.choice.search.location].append(selection.choice.name)
+                await self._delete(selection)
             except BootstrapError as error:
                 self.errors.append(error)
-        for location, names in missing.items():
-            await self._explain_missing(query, names, location)
 
-    async def _delete(self, selection: Selection) -> bool:
-        """Delete or preview one cluster, and return whether it existed."""
+    async def _delete(self, selection: Selection) -> None:
         from valkey_bootstrap.operations.lifecycle.delete import delete_by_name
         from valkey_bootstrap.operations.lookup.find import raise_engine_error, require_single_cluster
 
@@ -166,22 +164,26 @@ class _ClusterDeleter:
                 self.would_delete.append(require_single_cluster(found, name).record)
             else:
                 raise_engine_error(selection.inventory.errors)
-            return bool(found)
-        existed = await delete_by_name(name, selection.inventory, self._observer)
-        if existed:
+        elif await delete_by_name(name, selection.inventory, self._observer):
             self.deleted.append(_Deleted(name, found[0].record.discovery.noun if found else "cluster"))
-        return existed
 
-    async def _explain_missing(self, query: ClusterQuery, names: Sequence[str], location: Location) -> None:
-        """Add a note for each name that matches no cluster, or an error if it looks like a typo."""
+    async def _check_names(self, query: ClusterQuery, selections: Mapping[str, Selection]) -> Sequence[UsageError]:
+        """Return an error for each name that looks like a typo or is a node. Add a note for other unknown names."""
         from valkey_bootstrap.operations.lookup.find import known_cluster
 
-        inventory = await list_clusters(location.runtime, state_root=location.state_root)
-        others = [known_cluster(listed.record) for listed in inventory.clusters]
-        for name in names:
+        records = [listed.record for selection in selections.values() for listed in selection.inventory.clusters]
+        errors = []
+        for name, (choice, found) in selections.items():
+            if found.clusters or found.errors:
+                continue
+            runtime, state_root = choice.search.location
+            inventory = await list_clusters(runtime, state_root=state_root)
+            remaining = [listed.record for listed in inventory.clusters if listed.record.name not in selections]
+            records += remaining
+            others = [known_cluster(record) for record in remaining]
             error = unknown_name_error(query, name, others)
             if find_similar_name(name, others):
-                self.errors.append(error)
+                errors.append(error)
                 continue
             note = f'There is no cluster "{name}": nothing to delete'
             if others:
@@ -189,6 +191,21 @@ class _ClusterDeleter:
             if inventory.skipped_engine:
                 note += f"; if it is in containers, first {inventory.skipped_engine.remedy}"
             self.notes.append(note)
+        if len(query.clusters) > 1:
+            _refuse_nodes(query.clusters, records)
+        return errors
+
+
+def _refuse_nodes(refs: Sequence[str], records: Sequence[Record]) -> None:
+    """Raise `UsageError` for ``delete shop shop1``, which is meant for one node and would delete the whole cluster."""
+    unknown = set(refs).difference(record.name for record in records)
+    for record in records:
+        for node in record.nodes:
+            aliases = {str(node.index), *node.addresses.spellings} if record.name in refs else set()
+            for ref in unknown & {node.name, *aliases}:
+                hint = f"to remove only that node: `valkey-bootstrap remove-node {node.name}`"
+                message = f'{ref} is a node of "{record.name}", not a cluster: nothing was deleted'
+                raise UsageError(message, code="no-such-cluster", hint=hint)
 
 
 async def _select(query: ClusterQuery) -> Selection:

@@ -153,7 +153,7 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         name, text = _export_compose(flags, ctx, audience)
         document = {"name": name, "audience": audience, "compose": text}
     else:
-        ctx = ClusterCliContext(flags)
+        ctx = ClusterCliContext(flags, purpose="read")
         cluster, primary = ctx.run(partial(_find_with_primary, ctx))
         access = make_client_access(cluster, audience, primary=primary)
         if no_files:

@@ -92,7 +92,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     # The other formats, including that of --quiet, give addresses to clients.
     is_table = flags["format"] == "text" and not flags["quiet"]
     is_json = flags["format"] == "json" or flags["as_json"]
-    ctx = ClusterCliContext(flags, purpose="show" if is_table or is_json else "change")
+    ctx = ClusterCliContext(flags, purpose="show" if is_table or is_json else "read")
     if watch:
         _watch_status(ctx)
         return

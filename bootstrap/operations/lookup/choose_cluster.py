@@ -1,4 +1,4 @@
-"""Decides which cluster a command uses, and whether it may empty or delete it. Nothing else decides that.
+"""Decides which cluster a command uses, and whether it may change, empty or delete it. Nothing else decides that.
 
 The functions are pure. `choose_cluster` asks for the clusters that it needs to know, and `find.py` lists them.
 """
@@ -126,7 +126,7 @@ def _choose_specified(
         return search
     for cluster in listings[search].clusters:
         if cluster.addresses.issuperset(refs):
-            _check_access(query, cluster.name, [cluster], origin)
+            check_access(query, cluster.name, [cluster], origin)
             return Choice(search, cluster.name, refs)
     return Choice(search, addresses=refs)
 
@@ -151,7 +151,7 @@ def _choose_named(query: ClusterQuery, listings: Listings, search: Search, origi
         return search
     known = listings[search].clusters
     found = [cluster for cluster in known if cluster.name == name]
-    _check_access(query, name, found, origin)
+    check_access(query, name, found, origin)
     if found or query.purpose == "delete":
         return Choice(search, name)
     if search != for_all and listings[search].is_complete:
@@ -197,7 +197,7 @@ def _choose_only(query: ClusterQuery, search: Search, listed: Listing) -> Choice
     names = errors.list_names(candidates)
     if len(names) > 1 or not listed.is_complete:
         raise errors.ambiguous_cluster_error(replace(query, project="") if is_outside_project else query, names, known)
-    _check_access(query, names[0], candidates, "implicit")
+    check_access(query, names[0], candidates, "implicit")
     return Choice(search, names[0], is_outside_project=is_outside_project)
 
 
@@ -223,7 +223,7 @@ def _find_candidates(query: ClusterQuery, clusters: Sequence[KnownCluster]) -> S
     return active
 
 
-def _check_access(query: ClusterQuery, name: str, found: Sequence[KnownCluster], origin: _Origin) -> None:
+def check_access(query: ClusterQuery, name: str, found: Sequence[KnownCluster], origin: _Origin) -> None:
     """Raise `UsageError` unless the command may use a cluster. `found` has it once per runtime in which it exists."""
     run = query.run
     is_disposable = False
@@ -241,9 +241,11 @@ def _check_access(query: ClusterQuery, name: str, found: Sequence[KnownCluster],
     if query.purpose == "delete" and origin == "run" and not is_disposable:
         raise errors.unnamed_deletion_error(name, "`run` did not create it")
 
-    # Case 4: `delete` without a name elsewhere. It spares the clusters of other projects.
-    if query.purpose == "delete" and origin == "implicit" and name != query.project:
+    # Case 4: nothing names it. `delete` spares the clusters of other projects, a change those of other repositories.
+    if origin == "implicit" and name != query.project:
         for cluster in found:
-            if cluster.foreign_directory:
+            if query.purpose == "delete" and cluster.foreign_directory:
                 reason = f"it was created outside this project, in `{cluster.foreign_directory}`"
                 raise errors.unnamed_deletion_error(name, reason)
+            if query.purpose in ("change", "empty") and cluster.other_repository:
+                raise errors.other_repository_error(query, cluster)

@@ -27,8 +27,8 @@ OPTIONAL_NODE_COMMANDS = {
 
 DELETE_ORPHANS_HINT = "delete all orphans and their data: `valkey-bootstrap delete --orphans`"
 
-Purpose = Literal["show", "change", "empty", "delete"]
-"""What a command does to its cluster. One that directs clients to it counts as changing it."""
+Purpose = Literal["show", "read", "change", "empty", "delete"]
+"""What a command does to its cluster. ``read`` hands its addresses or its data to something else than a person."""
 
 
 class Location(NamedTuple):
@@ -54,6 +54,7 @@ class KnownCluster:
             servers may have taken the ports.
         in_project: whether it was created in the project in which the command runs.
         foreign_directory: where it was created, if that belongs to another project. Otherwise "".
+        other_repository: the repository in which it was created, if the command runs in another. Otherwise "".
         orphan: see `Record`.
         kept: whether it is from ``pytest --valkey-reuse`` or ``run --reuse``.
         unrelated: whether it is temporary, and neither its owner nor a test can have started this command.
@@ -65,6 +66,7 @@ class KnownCluster:
     addresses: frozenset[str] = frozenset()
     in_project: bool = False
     foreign_directory: str = ""
+    other_repository: str = ""
     orphan: bool = False
     kept: bool = False
     unrelated: bool = False

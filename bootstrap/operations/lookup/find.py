@@ -13,6 +13,7 @@ from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.operations.lookup.choose_cluster import Choice, Listing, Search, choose_cluster
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, Location
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
+from valkey_bootstrap.operations.lookup.repositories import find_other_repository
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
@@ -41,12 +42,14 @@ class Selection(NamedTuple):
 
 
 async def select_cluster(
-    query: ClusterQuery, is_outside_project: IsOutsideProject | None = None, listed: Mapping[Location, Inventory] = {}
+    query: ClusterQuery,
+    is_outside_project: IsOutsideProject | None = lambda _: False,
+    listed: Mapping[Location, Inventory] = {},
 ) -> Selection:
     """List the clusters that `choose_cluster` asks for, until it has chosen one.
 
     Args:
-        is_outside_project: None for an API call, which has no project.
+        is_outside_project: omitted by an API call, which has no project.
         listed: all clusters of a location, if the caller has listed them already.
 
     Raises:
@@ -56,8 +59,8 @@ async def select_cluster(
     """
     inventories = {Search(location): inventory for location, inventory in listed.items()}
     # Finding a cluster's project takes file reads, so it is skipped where it cannot matter.
-    is_unnamed_deletion = query.purpose == "delete" and not query.clusters
-    if not (query.project or is_unnamed_deletion):
+    is_unnamed_change = query.purpose not in ("show", "read") and not query.clusters
+    if not (query.project or is_unnamed_change):
         is_outside_project = None
     listings = {search: await _describe(inventory, is_outside_project) for search, inventory in inventories.items()}
     while True:
@@ -104,7 +107,7 @@ async def _describe(inventory: Inventory, is_outside_project: IsOutsideProject |
 
 
 def _known_with_project(record: Record, is_outside_project: IsOutsideProject) -> KnownCluster:
-    cluster = known_cluster(record)
+    cluster = replace(known_cluster(record), other_repository=find_other_repository(record.working_directory))
     if is_outside_project(record.working_directory):
         return replace(cluster, foreign_directory=record.working_directory)
     return replace(cluster, in_project=bool(record.working_directory), unrelated=_is_unrelated(record))

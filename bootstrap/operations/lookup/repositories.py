@@ -25,6 +25,17 @@ def is_repository(directory: Path) -> bool:
     return any(os.path.lexists(directory / marker) for marker in _MARKERS)
 
 
+def find_other_repository(directory: str) -> str:
+    """Return the repository of an existing directory, if this process runs in another one. Worktrees count as one."""
+    start = current_directory()
+    if start is None or not os.path.lexists(directory):
+        return ""
+    own, other = find_repository(start), find_repository(Path(directory))
+    if own is None or other is None or _find_git_directory(own) == _find_git_directory(other):
+        return ""
+    return str(other)
+
+
 def is_same_in_worktrees(first: Path, second: Path) -> bool:
     """Return whether two paths have the same place in worktrees of one Git repository."""
     first_root, second_root = find_repository(first), find_repository(second)

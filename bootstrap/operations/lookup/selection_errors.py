@@ -39,6 +39,12 @@ def unnamed_deletion_error(name: str, reason: str) -> UsageError:
     return UsageError(f'refusing to delete "{name}": {reason}', code="which-cluster", hint=hint)
 
 
+def other_repository_error(query: ClusterQuery, cluster: KnownCluster) -> UsageError:
+    message = f'refusing to use "{cluster.name}": it was created in another repository, `{cluster.other_repository}`'
+    named = with_option(query.argv, "-c", cluster.name) if query.argv else f'`attach("{cluster.name}")`'
+    return UsageError(message, code="which-cluster", hint=f"if you mean that cluster, name it: {named}")
+
+
 def unnamed_reset_error(query: ClusterQuery) -> UsageError:
     run = query.run
     if run is not None and not run.temporary:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 from contextlib import chdir
 from functools import cache
@@ -54,7 +55,7 @@ SELECTIONS = [
     ("repository one; create a; repository two; NAME=a", "--config ../unnamed.toml", "a", "a", "a"),
     ("create a; NAME=a", "--config a.toml", "a", "a", "a"),
     ("create a --state-root other; run --name a --state-root other", "--config a.toml", "a", "a", "a"),
-    ("repository one; create valkey; repository two", "--config ../unnamed.toml", "valkey", ASKS, "valkey"),
+    ("repository one; create valkey; repository two", "--config ../unnamed.toml", ASKS, ASKS, ASKS),
     # 3. A node's name: the test tries one in every row without flags.
     # 4. VALKEY_BOOTSTRAP_NAME.
     ("project a; create a; NAME=dev", "", "dev", "dev", ASKS),
@@ -96,7 +97,10 @@ SELECTIONS = [
     (f"delete dev; create {KEPT}", "", ASKS, ASKS, ASKS),
     ("delete dev; create kept-cache", "", "kept-cache", "kept-cache", ASKS),
     ("delete dev; repository one; create a", "", "a", "a", ASKS),
-    ("delete dev; repository one; create a; repository two", "", "a", ASKS, ASKS),
+    ("delete dev; repository one; create a; repository two", "", ASKS, ASKS, ASKS),
+    ("delete dev; repository one; create a; worktree two of one", "", "a", ASKS, ASKS),
+    ("delete dev; repository one; create a; repository two; remove one", "", "a", ASKS, ASKS),
+    ("repository two", "", "dev", "dev", ASKS),
 ]
 
 
@@ -142,6 +146,13 @@ def play(command, monkeypatch, tmp_path):
                     (tmp_path / name / ".git").mkdir(parents=True)
                     (tmp_path / name / "seed.txt").write_text("SET a 1")
                     monkeypatch.chdir(tmp_path / name)
+                case ["worktree", name, "of", main]:
+                    (tmp_path / name).mkdir()
+                    (tmp_path / name / ".git").write_text(f"gitdir: {tmp_path / main}/.git/worktrees/{name}\n")
+                    (tmp_path / name / "seed.txt").write_text("SET a 1")
+                    monkeypatch.chdir(tmp_path / name)
+                case ["remove", name]:
+                    shutil.rmtree(tmp_path / name)
                 case [variable, "=", *value]:
                     monkeypatch.setenv(f"VALKEY_BOOTSTRAP_{variable}", "".join(value))
                 case ["create", *args]:
@@ -235,6 +246,60 @@ def test_the_events_of_wait_name_the_cluster(command, play, steps, flags, expect
 def test_the_table_covers_every_command():
     covered = {line.split()[0] for line in DESTRUCTIVE + DESTRUCTIVE_WITH_NODE}
     assert covered | {"delete", "reset"} == set(COMMANDS) - HARMLESS
+
+
+def test_the_cluster_of_another_repository_can_only_be_read(command, play):
+    play("delete dev; repository one; create a; repository two")
+    for line in ("status", "status -q", "status -o url", "status -o env", "export", "save backup", "set", "doctor"):
+        assert selected(command, line) == "a", line
+    for line in ("start", "add-node", "announce 7000"):
+        assert selected(command, line) == ASKS, line
+    stderr = command.fails(2, "call", "FLUSHALL")
+    assert 'refusing to use "a": it was created in another repository' in stderr
+    assert "`valkey-bootstrap call -c a FLUSHALL`" in stderr
+    with pytest.raises(UsageError, match="another repository"):
+        blocking.attach()
+    assert blocking.attach("a").name == "a"
+
+
+@pytest.mark.parametrize("method", ["reset", "delete"])
+def test_an_unnamed_handle_spares_a_cluster_that_run_did_not_create(command, play, method):
+    play("run --name dev; call SET k v")
+    with pytest.raises(UsageError, match="`run` did not create it"):
+        getattr(blocking.attach(), method)()
+    assert "v" in command.ok("call", "GET", "k")
+    getattr(blocking.attach("dev"), method)()
+
+
+@pytest.mark.parametrize("steps", ["", RUN])
+def test_an_unnamed_handle_resets_and_deletes_any_other_cluster(command, play, steps):
+    play(steps)
+    cluster = blocking.attach()
+    cluster.reset()
+    cluster.delete()
+    assert cluster.name not in command.ok("list", "-q").split()
+
+
+@pytest.mark.parametrize("word", ["dev0", "0", "cache0", "ADDRESS", "cahce"])
+def test_delete_judges_all_names_first(command, play, word):
+    play("create cache --base-port 7100")
+    word = word.replace("ADDRESS", command.ok("status", "dev", "-q").strip())
+    assert ("did you mean" if word == "cahce" else "remove-node") in command.fails(2, "delete", "dev", word)
+    assert command.ok("list", "-q").split() == ["cache", "dev"]
+
+
+@pytest.mark.parametrize("word", ["dev7", "devs", "12"])
+def test_delete_accepts_a_cluster_that_is_already_gone(command, play, word):
+    play("")
+    assert command.json("delete", "dev", word)["deleted"] == ["dev"]
+
+
+def test_local_processes_do_not_take_the_name_of_a_cluster_in_containers(command, play, monkeypatch):
+    play("create a --runtime docker")
+    monkeypatch.setattr(runtimes, "find_marked", lambda *_: ["a"])
+    for line in ("create a --runtime process", "serve a"):
+        assert '"a" exists, but in containers' in command.fails(4, *line.split()), line
+    play("delete a --runtime docker; create a --runtime process")
 
 
 def test_attach_without_a_name_takes_the_cluster_of_run(play):

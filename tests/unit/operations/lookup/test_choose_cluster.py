@@ -47,6 +47,7 @@ HOME, OF_RUN = Location(), Location("process", "/run")
 DEV = KnownCluster("dev", frozenset({"127.0.0.1:7001"}))
 OWN = KnownCluster("own", in_project=True)
 FOREIGN = KnownCluster("valkey", foreign_directory="/other")
+ELSEWHERE = replace(FOREIGN, other_repository="/other")
 TESTS = KnownCluster("tests", created_at="1")
 TEMPORARY = RunCluster("tests", "process", "/run", "1", temporary=True, run_pid=1)
 EXISTING = replace(TEMPORARY, temporary=False)
@@ -95,6 +96,10 @@ SITUATIONS = {
     "the same, beside two others": ({"project": "x"}, [DEV, FOREIGN], [], f"{ASKS} {NONE} {ASKS} {NONE}"),
     "the only cluster": ({}, [DEV], [], f"dev dev {ASKS} dev"),
     "the only cluster, from another project": ({}, [FOREIGN], [], f"valkey valkey {ASKS} {ASKS}"),
+    "the only cluster, from another repository": ({}, [ELSEWHERE], [], f"valkey {ASKS} {ASKS} {ASKS}"),
+    "the same, with a nameless file": ({"file": NAMELESS_FILE}, [ELSEWHERE], [], f"valkey {ASKS} {ASKS} {ASKS}"),
+    "the same, with its name": ({"clusters": ("valkey",)}, [ELSEWHERE], [], "valkey " * 4),
+    "the same, with the project's name": ({"project": "valkey"}, [ELSEWHERE], [], f"valkey valkey {ASKS} valkey"),
     "two clusters": ({}, [DEV, OWN], [], f"{ASKS} " * 4),
     "no cluster": ({}, [], [], f"{NONE} {NONE} {ASKS} {NONE}"),
 }  # fmt: skip
@@ -114,8 +119,10 @@ def outcome_of(query, at_home, of_run):
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_every_purpose_in_every_situation(situation):
     fields, at_home, of_run, expected = SITUATIONS[situation]
-    outcomes = [outcome_of(ClusterQuery(purpose=purpose, **fields), at_home, of_run) for purpose in get_args(Purpose)]
-    assert outcomes == expected.split()
+    outcomes = {each: outcome_of(ClusterQuery(purpose=each, **fields), at_home, of_run) for each in get_args(Purpose)}
+    # Reading is like changing, except in another repository.
+    assert outcomes.pop("read") == ("valkey" if ELSEWHERE in at_home else outcomes["change"])
+    assert list(outcomes.values()) == expected.split()
 
 
 @pytest.mark.parametrize(("node", "expected"), [("0", "run"), ("tests0", "run"), ("30ce", "run"), ("dev0", "dev")])
