@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from io import BytesIO
 from typing import NamedTuple
 
 from valkey_bootstrap.data.rdb_format import parse_rdb_version
@@ -23,9 +24,12 @@ _FIRST_SELECT = re.compile(rb"\A\*2\r\n\$6\r\nSELECT\r\n\$\d+\r\n\d+\r\n")
 """A server begins each incremental file with this command, which other servers do not have at that position."""
 
 _MULTI, _EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
-_ANNOTATION = re.compile(rb"#(?:(?:TS|HDR):.*\n?|[A-Z]*\Z)")
-"""A line that a server adds of its own, as for ``aof-timestamp-enabled``. The last one may be incomplete."""
+_ANNOTATION = re.compile(rb"#(?:TS|HDR):.*\n?")
+"""A line that a server adds of its own, as for ``aof-timestamp-enabled``."""
+_UNFINISHED_END = re.compile(rb"(?:#[A-Z]*|\*(?:1\r?\n?(?:\$[45]?\r?\n?(?:[A-Z]{1,5}\r?)?)?)?)\Z")
+"""The beginning of an annotation, a `MULTI` or an `EXEC`, at which a power cut has ended the file."""
 
+_PIECE_BYTES = 1 << 16
 _CUT_BYTES = 256
 """More than an annotation and a `MULTI`, of which a tail may begin with a remainder."""
 
@@ -136,16 +140,22 @@ def _only_writes(tail: bytes) -> bytes:
 
     A primary also wraps a single write in a transaction if it replicates something else with it, such as `PUBLISH`.
     """
-    start = _CUT_BYTES if len(tail) == TAIL_BYTES else 0
-    tail = _ANNOTATION.sub(b"", tail.rstrip(b"\0"))
+    writes = BytesIO()
+    start = 0
+    while start < len(tail):
+        # Small pieces need little memory. What is removed has no asterisk after its first byte.
+        end = tail.find(b"*", start + _PIECE_BYTES)
+        piece = tail[start:end] if end >= 0 else _UNFINISHED_END.sub(b"", tail[start:].rstrip(b"\0"))
+        piece = _ANNOTATION.sub(b"", piece).replace(_MULTI, b"").replace(_EXEC, b"")
+        if start == 0:
+            piece = piece[_CUT_BYTES:] if len(tail) == TAIL_BYTES else _FIRST_SELECT.sub(b"", piece)
+        writes.write(piece)
+        start = end if end >= 0 else len(tail)
     # No server loads an unfinished transaction, so it has to be shorter than a finished one.
-    multi = tail.rfind(_MULTI)
-    missing_bytes = 1 if multi >= 0 and tail.find(_EXEC, multi) < 0 else 0
-    tail = tail.replace(_MULTI, b"").replace(_EXEC, b"")
-    last_command = tail[tail.rfind(b"*") :]
-    if _MULTI.startswith(last_command) or _EXEC.startswith(last_command):
-        missing_bytes += len(last_command)
-    return _FIRST_SELECT.sub(b"", tail[start : len(tail) - missing_bytes])
+    last_multi = tail.rfind(_MULTI)
+    if last_multi >= 0 and tail.find(_EXEC, last_multi) < 0:
+        writes.truncate(max(0, writes.tell() - 1))
+    return writes.getvalue()
 
 
 def describe_aof(facts: AofFacts) -> DataFiles:

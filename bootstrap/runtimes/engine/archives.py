@@ -67,4 +67,7 @@ def unpack_file_part(stream: Any, part: slice) -> bytes:
             return b""
         start, stop, _ = part.indices(entry.size)
         archive.fileobj.seek(entry.offset_data + start)
-        return archive.fileobj.read(stop - start)
+        content = io.BytesIO()
+        for position in range(start, stop, _READ_BYTES):  # a single read would hold the part three times
+            content.write(archive.fileobj.read(min(_READ_BYTES, stop - position)))
+        return content.getvalue()
