@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import read_files
@@ -30,27 +31,21 @@ async def startup_users(ctx: ManagedContext, names: Collection[str]) -> AsyncIte
     if ctx.is_first_start or ACL_FILE not in (await ctx.load_secrets()).files:
         yield
         return
-    files = await read_files(cluster.runtime, cluster.name, set(names).intersection(cluster.addresses), ACL_FILE)
-    by_node = {name: users_at_start(content) for name, content in files.items() if content}
-    for name in by_node.keys() - ctx.running:
+    for name, stored in (await _read_users(ctx, set(names) - ctx.running)).items():
         servers = (ctx.plan.server, cluster.record.programs.get(name) or ctx.plan.server)
         is_checked = aof_enabled(ctx.plan.spec.settings) and any(map(checks_acl_on_replay, servers))
-        users = choose_startup_users(by_node[name], cluster.spec.user or DEFAULT_USER, is_checked=is_checked)
-        if users != by_node[name]:
-            by_node[name] = users
+        users = choose_startup_users(stored, cluster.spec.user or DEFAULT_USER, is_checked=is_checked)
+        if users != stored:
             await cluster.runtime.put(cluster.name, name, {ACL_FILE: render_acl_file(users)})
             ctx.secrets = None  # they include the users in the nodes' files
     await ctx.load_secrets()
-    temporary = {name: users for name, users in by_node.items() if _HOLDER in users}
     try:
         yield
     except BootstrapError:
-        for name in ctx.running.intersection(temporary):
-            with suppress(BootstrapError):  # the block's own error says more
-                await _restore_default(ctx, name, temporary[name])
+        with suppress(BootstrapError):  # the block's own error says more
+            await _restore_default(ctx, names)
         raise
-    for name, users in temporary.items():
-        await _restore_default(ctx, name, users)
+    await _restore_default(ctx, names)
 
 
 def choose_startup_users(stored: Users, admin: str, *, is_checked: bool) -> dict[str, AclRules]:
@@ -65,11 +60,26 @@ def choose_startup_users(stored: Users, admin: str, *, is_checked: bool) -> dict
     return users
 
 
-async def _restore_default(ctx: ManagedContext, name: str, temporary: Users) -> None:
-    users = dict(temporary)
-    users[DEFAULT_USER] = AclRules(users.pop(_HOLDER).tokens[:-1])
-    await ctx.wait_until([name], still_loading, ignore_progress)
-    await ctx.clients.run_checked({name: list(acl_sync_commands(temporary, users))})
-    await ctx.deployment.runtime.put(ctx.deployment.name, name, {ACL_FILE: render_acl_file(users)})
-    await write_configuration(ctx.plan, ctx.deployment, ctx.clients.only([name]))
-    ctx.secrets = None
+async def _restore_default(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Read the files again, since a server without one has got that of another."""
+
+    async def restore(name: str) -> None:
+        users = dict(by_node[name])
+        users[DEFAULT_USER] = AclRules(users.pop(_HOLDER).tokens[:-1])
+        await ctx.wait_until([name], still_loading, ignore_progress)
+        await ctx.clients.run_checked({name: list(acl_sync_commands(by_node[name], users))})
+        await ctx.deployment.runtime.put(ctx.deployment.name, name, {ACL_FILE: render_acl_file(users)})
+
+    by_node = await _read_users(ctx, ctx.running.intersection(names))
+    restored, errors = await run_per_node([name for name in by_node if _HOLDER in by_node[name]], restore)
+    if restored:
+        await write_configuration(ctx.plan, ctx.deployment, ctx.clients.only(restored))
+        ctx.secrets = None
+    for error in errors.values():
+        raise error
+
+
+async def _read_users(ctx: ManagedContext, names: set[str]) -> dict[str, Users]:
+    cluster = ctx.deployment
+    files = await read_files(cluster.runtime, cluster.name, names.intersection(cluster.addresses), ACL_FILE)
+    return {name: users_at_start(content) for name, content in files.items() if content}

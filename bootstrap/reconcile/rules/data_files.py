@@ -140,17 +140,21 @@ def _only_writes(tail: bytes) -> bytes:
 
     A primary also wraps a single write in a transaction if it replicates something else with it, such as `PUBLISH`.
     """
+    is_cut = len(tail) == TAIL_BYTES
+    tail = tail.rstrip(b"\0")
+    unfinished = _UNFINISHED_END.search(tail, len(tail) - len(_MULTI))
+    length = unfinished.start() if unfinished else len(tail)
     writes = BytesIO()
     start = 0
-    while start < len(tail):
+    while start < length:
         # Small pieces need little memory. What is removed has no asterisk after its first byte.
-        end = tail.find(b"*", start + _PIECE_BYTES)
-        piece = tail[start:end] if end >= 0 else _UNFINISHED_END.sub(b"", tail[start:].rstrip(b"\0"))
-        piece = _ANNOTATION.sub(b"", piece).replace(_MULTI, b"").replace(_EXEC, b"")
+        asterisk = tail.find(b"*", start + _PIECE_BYTES, length)
+        end = asterisk if asterisk >= 0 else length
+        piece = _ANNOTATION.sub(b"", tail[start:end]).replace(_MULTI, b"").replace(_EXEC, b"")
         if start == 0:
-            piece = piece[_CUT_BYTES:] if len(tail) == TAIL_BYTES else _FIRST_SELECT.sub(b"", piece)
+            piece = piece[_CUT_BYTES:] if is_cut else _FIRST_SELECT.sub(b"", piece)
         writes.write(piece)
-        start = end if end >= 0 else len(tail)
+        start = end
     # No server loads an unfinished transaction, so it has to be shorter than a finished one.
     last_multi = tail.rfind(_MULTI)
     if last_multi >= 0 and tail.find(_EXEC, last_multi) < 0:

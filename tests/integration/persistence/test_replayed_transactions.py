@@ -1,5 +1,7 @@
 """Transactions and scripts survive a restart, whatever the user default may do."""
 
+import random
+import shutil
 import socket
 
 import pytest
@@ -65,6 +67,16 @@ def test_a_restricted_default(rig, acl):
     assert [user["name"] for user in rig.json("set")["users"]] == ["app", "default"]
 
 
+@pytest.mark.sampled("cluster")
+@every_mode
+def test_a_server_without_its_files_gets_the_restricted_default(processes, acl):
+    processes.ok(*ADMIN, *acl(READER))
+    processes.ok("stop")
+    shutil.rmtree(processes.directory / processes.node(1))
+    processes.ok("start")
+    assert_default_only_reads(processes)
+
+
 @pytest.mark.sampled("standalone")
 @every_mode
 def test_a_default_that_is_the_admin_user_and_was_restricted_by_a_rewrite(processes):
@@ -121,3 +133,32 @@ def test_an_anonymous_connection_ends_when_default_is_disabled(tmp_path, acl):
             assert anonymous.recv(100) == b""
         write_in_transaction(rig)
         assert_survives_restart(rig)
+
+
+CLUSTER_STEPS = [
+    ["stop", "start"],
+    ["crash", "start"],
+    ["restart"],
+    ["kill --key k --promote", "heal"],
+    ["scale --nodes 8", "scale --nodes 6"],
+    ["set tcp-backlog=400", "set --unset tcp-backlog"],
+    ["set --generate-password", "set --retire-old"],
+]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("line", [None, READER])
+@pytest.mark.parametrize("seed", range(3))
+def test_any_sequence_of_steps_on_a_cluster_of_redis_7(tmp_path, acl, line, seed):
+    """`test_replication_model.py` has the other modes."""
+    with open_rig("process", tmp_path / "state", "redis-7.0") as rig:
+        rig.ok("--nodes", 6, "--user", "app", "--generate-password", *(acl(line) if line else ()))
+        keys = []
+        for turn, steps in enumerate(random.Random(seed).choices(CLUSTER_STEPS, k=5)):
+            keys.append([f"{{{turn}}}{kind}" for kind in ("script1", "script2", "multi1", "multi2")])
+            commands = tmp_path / "commands.txt"
+            commands.write_text('EVAL "{}" 2 {} {}\nMULTI\nSET {} 1\nSET {} 1\nEXEC\n'.format(SCRIPT, *keys[-1]))
+            rig.ok("load", commands)
+            for step in steps:
+                rig.kill() if step == "crash" else rig.ok(*step.split())
+            assert [rig.ok("cli", "EXISTS", *names) for names in keys] == ["4\n"] * len(keys), steps
