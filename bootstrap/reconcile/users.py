@@ -116,4 +116,4 @@ def _to_temporary(name: str, rules: AclRules) -> AclRules:
 
 def _from_temporary(rules: AclRules, *, on: bool) -> AclRules:
     """Return the rules of a temporary user with the on/off flag and the roles of the real user."""
-    return AclRules(tuple("on" if on and rule == "off" else rule.replace(_TEMP_PREFIX, "") for rule in rules.tokens))
+    return AclRules(tuple(rule.replace(_TEMP_PREFIX, "") for rule in rules.tokens)).switched(on=on)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -21,12 +22,16 @@ from valkey_bootstrap.events import Observer
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, Location
 from valkey_bootstrap.operations.lookup.selection_errors import find_similar_name, unknown_name_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.runtimes import list_clusters
+from valkey_bootstrap.planning.server_config import NODES_FILE
+from valkey_bootstrap.runtimes import ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.find import Selection
+
+_MIN_ID_PREFIX = 6
+"""A shorter name may be the beginning of a node's id by chance."""
 
 
 @click.command(cls=GroupedCommand, short_help="Delete a cluster and its data.")
@@ -171,16 +176,16 @@ class _ClusterDeleter:
         """Return an error for each name that looks like a typo or is a node. Add a note for other unknown names."""
         from valkey_bootstrap.operations.lookup.find import known_cluster
 
-        records = [listed.record for selection in selections.values() for listed in selection.inventory.clusters]
+        existing = [listed for selection in selections.values() for listed in selection.inventory.clusters]
         errors = []
         for name, (choice, found) in selections.items():
             if found.clusters or found.errors:
                 continue
             runtime, state_root = choice.search.location
             inventory = await list_clusters(runtime, state_root=state_root)
-            remaining = [listed.record for listed in inventory.clusters if listed.record.name not in selections]
-            records += remaining
-            others = [known_cluster(record) for record in remaining]
+            remaining = [listed for listed in inventory.clusters if listed.record.name not in selections]
+            existing += remaining
+            others = [known_cluster(listed.record) for listed in remaining]
             error = unknown_name_error(query, name, others)
             if find_similar_name(name, others):
                 errors.append(error)
@@ -192,20 +197,32 @@ class _ClusterDeleter:
                 note += f"; if it is in containers, first {inventory.skipped_engine.remedy}"
             self.notes.append(note)
         if len(query.clusters) > 1:
-            _refuse_nodes(query.clusters, records)
+            await _refuse_nodes(query.clusters, existing)
         return errors
 
 
-def _refuse_nodes(refs: Sequence[str], records: Sequence[Record]) -> None:
+async def _refuse_nodes(refs: Sequence[str], clusters: Sequence[ListedCluster]) -> None:
     """Raise `UsageError` for ``delete shop shop1``, which is meant for one node and would delete the whole cluster."""
-    unknown = set(refs).difference(record.name for record in records)
-    for record in records:
-        for node in record.nodes:
-            aliases = {str(node.index), *node.addresses.spellings} if record.name in refs else set()
-            for ref in unknown & {node.name, *aliases}:
-                hint = f"to remove only that node: `valkey-bootstrap remove-node {node.name}`"
-                message = f'{ref} is a node of "{record.name}", not a cluster: nothing was deleted'
-                raise UsageError(message, code="no-such-cluster", hint=hint)
+    names = {listed.record.name for listed in clusters}
+    for listed, ref in product(clusters, [ref for ref in refs if ref not in names]):
+        record = listed.record
+        if any(ref == node.name for node in record.nodes) or (record.name in refs and await _may_be_node(ref, listed)):
+            hint = f"to remove only that node: `valkey-bootstrap remove-node {ref} -c {record.name}`"
+            if not record.discovery.cluster_mode:
+                hint = f"remove-node needs cluster mode; to stop it: `valkey-bootstrap stop {record.name} --node {ref}`"
+            message = f'{ref} names a node of "{record.name}", not a cluster: nothing was deleted'
+            raise UsageError(message, code="no-such-cluster", hint=hint)
+
+
+async def _may_be_node(ref: str, listed: ListedCluster) -> bool:
+    """Return whether an argument is an index, an address or an id prefix of a node, or a name with any index."""
+    from valkey_bootstrap.operations.lookup.find import known_cluster
+
+    record = listed.record
+    if known_cluster(record).has_node(ref) or any(ref == str(node.index) for node in record.nodes):
+        return True
+    nodes_conf = await listed.runtime.read(record.name, record.nodes[0].name, NODES_FILE)
+    return len(ref) >= _MIN_ID_PREFIX and f"\n{ref}".encode() in b"\n" + nodes_conf
 
 
 async def _select(query: ClusterQuery) -> Selection:

@@ -6,11 +6,24 @@ from collections.abc import Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, RunCommand
-from valkey_bootstrap.reconcile.rules.users import AclRules, Users, inconsistent_users, representative_node
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
+from valkey_bootstrap.reconcile.rules.users import (
+    HOLDER_PREFIX,
+    AclRules,
+    Users,
+    inconsistent_users,
+    representative_node,
+)
 from valkey_bootstrap.text import listing
 
 
 def check_user_consistency(evidence: Evidence) -> Iterator[Finding]:
+    unfinished = [name for name, users in evidence.users.items() if HOLDER_PREFIX + DEFAULT_USER in users]
+    if unfinished:
+        message = f"a killed `start` left the user default with temporary rules on {listing(unfinished, 3)}"
+        restore = RunCommand("restore its rules", "start", ())
+        yield Finding("", "users-differ", message, setting="ACL", level="warning", needs=(restore,))
+        return
     disputed = inconsistent_users(evidence.users)
     if not disputed:
         return

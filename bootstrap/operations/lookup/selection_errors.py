@@ -51,7 +51,7 @@ def unnamed_reset_error(query: ClusterQuery) -> UsageError:
         return UsageError(
             f'refusing to empty "{run.name}": `run` did not create it',
             code="which-cluster",
-            hint="for a temporary cluster, start `run` without --name; or to delete all keys of this one: "
+            hint="for a temporary cluster, start `run` without a name; or to delete all keys of this one: "
             f"`valkey-bootstrap reset {run.name}`",
         )
     return UsageError(

@@ -113,7 +113,7 @@ async def copy_data_files(
     target = f"{_KEPT}{int(files.written_at) if is_permanent else 'first'}-{entry}"
     if not is_permanent and await exists(target):
         target = f"{_KEPT}latest-{entry}"
-    removal = ", from which the previous copy was removed" if await exists(target) else ""
+    removal = "; the previous copy of that name was removed" if await exists(target) else ""
     try:
         await copies.enter_async_context(cluster.runtime.copying(cluster.name, node, entry, target))
     except RuntimeUnavailable as error:

@@ -24,6 +24,8 @@ ALL_PERMISSIONS = ("~*", "&*", "+@all")
 PERMISSION_ALIASES = {"allkeys": "~*", "allchannels": "&*", "allcommands": "+@all"}
 ROLE_PREFIX = "role "
 """An ACL role of Valkey 9.2 is held like a user, under its name with this prefix. No user's name has a space."""
+HOLDER_PREFIX = "valkey-bootstrap:real:"
+"""A disabled user with this prefix holds the permissions of another while a server starts; see `startup_users.py`."""
 _ROLE_RESET = ("clearselectors", "resetkeys", "resetchannels", "alldbs", "-@all")
 
 
@@ -87,6 +89,11 @@ class AclRules:
 
     def with_permissions_of(self, other: AclRules) -> AclRules:
         return AclRules((*filter(_is_auth_rule, self.tokens), *other.permissions))
+
+    def switched(self, *, on: bool) -> AclRules:
+        """Return the rules with each ``on`` and ``off`` replaced."""
+        switch = "on" if on else "off"
+        return AclRules(tuple(switch if rule.lower() in ("on", "off") else rule for rule in self.tokens))
 
     def hashed(self) -> AclRules:
         """Return the same rules with digests in place of passwords."""

@@ -47,7 +47,7 @@ async def test_a_node_keeps_its_first_and_its_latest_copy(rig):
     removals = []
     for value in ("one", "two", "three"):
         crash_with_incomparable_aofs(rig, value)
-        removals.append("from which the previous copy was removed" in rig.stderr("start"))
+        removals.append("the previous copy of that name was removed" in rig.stderr("start"))
     assert removals == [False, False, True]
     copies = await kept_copies(rig, 1)
     assert copies.keys() == {"kept-first-appendonlydir", "kept-latest-appendonlydir"}

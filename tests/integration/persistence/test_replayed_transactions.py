@@ -3,6 +3,7 @@
 import random
 import shutil
 import socket
+from dataclasses import replace
 
 import pytest
 import redis
@@ -10,6 +11,7 @@ import redis
 import valkey_bootstrap
 from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.raw_client import ask
+from valkey_bootstrap import blocking
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import runtime_for
 
@@ -17,6 +19,7 @@ pytestmark = pytest.mark.servers
 
 ADMIN = ("--nodes", 2, "--replicas", 1, "--user", "app", "--generate-password")
 READER = "user default on nopass ~* +get +ping"
+SECRET = {"VALKEY_BOOTSTRAP_PASSWORD": "secret"}
 SCRIPT = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 2)"
 
 
@@ -88,7 +91,7 @@ def test_a_default_that_is_the_admin_user_and_was_restricted_by_a_rewrite(proces
     for _ in range(2):
         assert_survives_restart(rig)
         assert "-append" in rig.ok("cli", "ACL", "LIST")
-    assert "valkey-bootstrap:default" not in (rig.directory / rig.node(0) / "valkey.conf").read_text()
+    assert "valkey-bootstrap:real" not in (rig.directory / rig.node(0) / "valkey.conf").read_text()
 
 
 @pytest.mark.sampled("docker-standalone", "process-cluster")
@@ -106,21 +109,51 @@ async def test_a_stored_default_without_permissions(rig, acl):
 @pytest.mark.sampled("cluster")
 @every_mode
 async def test_the_next_start_restores_the_default_that_a_killed_one_left_disabled(processes, acl, monkeypatch):
-    async def die(*_):
+    async def die(*_, **__):
         raise SystemError
 
     rig = processes
     rig.ok(*ADMIN, *acl(READER))
     write_in_transaction(rig)
     rig.ok("stop")
-    monkeypatch.setattr("valkey_bootstrap.operations.nodes.startup_users._restore_default", die)
+    monkeypatch.setattr("valkey_bootstrap.operations.nodes.startup_users._restore_users", die)
     with pytest.raises(SystemError):
         await (await valkey_bootstrap.attach(rig.name, **rig.where)).start()
     with pytest.raises(redis.AuthenticationError):
         ask(rig.ports()[0], "PING")
+    diagnosis = rig.ok("doctor", "--quick")
+    assert "left the user default with temporary rules" in diagnosis
+    assert f"start {rig.name}" in diagnosis
+    rig.ok("set", "--keep-users")
     rig.ok("start")
     assert_default_only_reads(rig)
     assert_survives_restart(rig)
+
+
+@pytest.mark.sampled("standalone-app")
+@pytest.mark.parametrize("admin", ["app", "default"])
+@every_mode
+def test_an_admin_user_that_may_not_change_users(processes, acl, admin):
+    rig = replace(
+        processes, command=replace(processes.command, environment={**processes.command.environment, **SECRET})
+    )
+    lines = [f"user {admin} on >secret ~* &* +@all -acl", *([READER] if admin == "app" else [])]
+    rig.ok("--nodes", 2, "--replicas", 1, "--user", admin, *acl("\n".join(lines)))
+    write_in_transaction(rig)
+    assert_survives_restart(rig)
+    assert "NOPERM" in rig("call", "ACL", "LIST").stdout
+
+
+def test_a_server_that_is_still_loading_at_the_timeout_does_not_stay_without_its_default(processes, acl):
+    rig = processes.in_mode("standalone")
+    rig.ok("--user", "app", "--generate-password", *acl(READER), "--set", "key-load-delay=200")
+    rig.ok("cli", "EVAL", "for key = 1, 20000 do redis.call('SET', key, 1) end", 0)
+    rig.ok("stop")
+    assert rig("start", "--timeout", 1).returncode != 0
+    assert not rig.running()
+    rig.ok("start")
+    assert_default_only_reads(rig)
+    assert rig.ok("cli", "DBSIZE") == "20000\n"
 
 
 def test_an_anonymous_connection_ends_when_default_is_disabled(tmp_path, acl):
@@ -156,9 +189,11 @@ def test_any_sequence_of_steps_on_a_cluster_of_redis_7(tmp_path, acl, line, seed
         keys = []
         for turn, steps in enumerate(random.Random(seed).choices(CLUSTER_STEPS, k=5)):
             keys.append([f"{{{turn}}}{kind}" for kind in ("script1", "script2", "multi1", "multi2")])
-            commands = tmp_path / "commands.txt"
-            commands.write_text('EVAL "{}" 2 {} {}\nMULTI\nSET {} 1\nSET {} 1\nEXEC\n'.format(SCRIPT, *keys[-1]))
-            rig.ok("load", commands)
+            with redis.RedisCluster.from_url(blocking.attach(rig.name, **rig.where).url) as client:
+                client.eval(SCRIPT, 2, *keys[-1][:2])
+                owner = client.get_redis_connection(client.get_node_from_key(keys[-1][0]))
+                for name in keys[-1][2:]:
+                    owner.pipeline().set(name, 0).incr(name).execute()
             for step in steps:
                 rig.kill() if step == "crash" else rig.ok(*step.split())
             assert [rig.ok("cli", "EXISTS", *names) for names in keys] == ["4\n"] * len(keys), steps

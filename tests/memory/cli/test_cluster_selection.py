@@ -280,15 +280,16 @@ def test_an_unnamed_handle_resets_and_deletes_any_other_cluster(command, play, s
     assert cluster.name not in command.ok("list", "-q").split()
 
 
-@pytest.mark.parametrize("word", ["dev0", "0", "cache0", "ADDRESS", "cahce"])
+@pytest.mark.parametrize("word", ["dev0", "dev7", "0", "cache0", "ADDRESS", "ID", "cahce"])
 def test_delete_judges_all_names_first(command, play, word):
     play("create cache --base-port 7100")
     word = word.replace("ADDRESS", command.ok("status", "dev", "-q").strip())
+    word = word.replace("ID", command.json("status", "dev")["nodes"][0]["id"][:8])
     assert ("did you mean" if word == "cahce" else "remove-node") in command.fails(2, "delete", "dev", word)
     assert command.ok("list", "-q").split() == ["cache", "dev"]
 
 
-@pytest.mark.parametrize("word", ["dev7", "devs", "12"])
+@pytest.mark.parametrize("word", ["devs", "12", "abcdef12"])
 def test_delete_accepts_a_cluster_that_is_already_gone(command, play, word):
     play("")
     assert command.json("delete", "dev", word)["deleted"] == ["dev"]

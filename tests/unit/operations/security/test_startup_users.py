@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.operations.nodes.startup_users import choose_startup_users
+from valkey_bootstrap.operations.nodes.startup_users import choose_startup_users, without_startup_rules
 from valkey_bootstrap.operations.security.acl_file import complete_acl_file, render_acl_file, users_at_start
 from valkey_bootstrap.operations.security.rewritten_users import parse_users
 from valkey_bootstrap.planning.server_versions import checks_acl_on_replay
@@ -44,13 +44,22 @@ def test_a_default_that_may_write_everything_is_left_alone(rules):
     assert startup_lines(f"user default {rules}") == [f"user default {rules}"]
 
 
-@pytest.mark.parametrize(("admin", "temporary"), [("app", DISABLED), ("default", "user default on nopass ~* &* +@all")])
-def test_a_restricted_default_is_replaced_only_where_a_replay_is_checked(admin, temporary):
+@pytest.mark.parametrize(("admin", "switch"), [("app", "off"), ("default", "on")])
+def test_a_restricted_default_is_replaced_only_where_a_replay_is_checked(admin, switch):
     line = "user default on nopass ~* +@all -flushall"
     lines = startup_lines(line, admin)
-    assert lines == [temporary, "user valkey-bootstrap:default on nopass ~* +@all -flushall off"]
+    assert lines == [
+        f"user default {switch} nopass ~* &* +@all",
+        "user valkey-bootstrap:real:default ~* +@all -flushall",
+    ]
     assert startup_lines("\n".join(lines), admin) == lines, "after a kill"
+    assert without_startup_rules(users_at_start("\n".join(lines).encode())) == users_at_start(line.encode())
     assert startup_lines(line, admin, is_checked=False) == [line]
+
+
+def test_the_real_rules_are_also_found_as_a_server_lists_them():
+    lines = ["user default off nopass ~* &* +@all", "user valkey-bootstrap:real:default off ~pub:* -@all +get"]
+    assert without_startup_rules(parse_acl_list(lines)) == parse_acl_list(["user default on nopass ~pub:* -@all +get"])
 
 
 @pytest.mark.parametrize(
