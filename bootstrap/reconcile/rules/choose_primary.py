@@ -171,12 +171,13 @@ def _may_have_other_writes(shard: ShardState, name: str, primary: str, starting:
         is_refused = name in starting and primary not in {*starting, *shard.responding, *shard.unresponsive}
         return not (is_refused or own_files.contains(files))
 
-    # Case 2: the primary stays stopped, has its keys in memory, or loads all of these writes.
+    # Case 2: the primary stays stopped, or has its keys in memory.
     has_keys_in_memory = primary in shard.unresponsive or shard.is_up_to_date(primary)
-    if primary not in starting or has_keys_in_memory or own_files.covers(files):
+    if primary not in starting or has_keys_in_memory:
         return False
 
     # Case 3: it loads an AOF that may have lost its end. A server that kept running rules out a power cut since a kill.
     is_complete = shard.was_killed and (shard.is_up_to_date(name) or name in shard.unresponsive)
     was_appended_later = bool(files.tail) and files.written_at > own_files.written_at + _LAG_SECONDS
-    return was_appended_later or (shard.has_crashed and not is_complete)
+    may_be_short = was_appended_later or (shard.has_crashed and not is_complete)
+    return may_be_short and not own_files.covers(files)

@@ -150,7 +150,9 @@ def _only_writes(tail: bytes) -> bytes:
         # Small pieces need little memory. What is removed has no asterisk after its first byte.
         asterisk = tail.find(b"*", start + _PIECE_BYTES, length)
         end = asterisk if asterisk >= 0 else length
-        piece = _ANNOTATION.sub(b"", tail[start:end]).replace(_MULTI, b"").replace(_EXEC, b"")
+        piece = tail[start:end].replace(_MULTI, b"").replace(_EXEC, b"")
+        if b"#" in piece:  # this takes a quarter of the time of the pattern
+            piece = _ANNOTATION.sub(b"", piece)
         if start == 0:
             piece = piece[_CUT_BYTES:] if is_cut else _FIRST_SELECT.sub(b"", piece)
         writes.write(piece)
