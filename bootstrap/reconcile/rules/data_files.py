@@ -144,15 +144,15 @@ def _only_writes(tail: bytes) -> bytes:
     tail = tail.rstrip(b"\0")
     unfinished = _UNFINISHED_END.search(tail, len(tail) - len(_MULTI))
     length = unfinished.start() if unfinished else len(tail)
+    if not any(addition in tail for addition in (_MULTI, _EXEC, b"#")):  # this takes half the time, and no memory
+        return _FIRST_SELECT.sub(b"", tail[:length])
     writes = BytesIO()
     start = 0
     while start < length:
         # Small pieces need little memory. What is removed has no asterisk after its first byte.
         asterisk = tail.find(b"*", start + _PIECE_BYTES, length)
         end = asterisk if asterisk >= 0 else length
-        piece = tail[start:end].replace(_MULTI, b"").replace(_EXEC, b"")
-        if b"#" in piece:  # this takes a quarter of the time of the pattern
-            piece = _ANNOTATION.sub(b"", piece)
+        piece = _ANNOTATION.sub(b"", tail[start:end]).replace(_MULTI, b"").replace(_EXEC, b"")
         if start == 0:
             piece = piece[_CUT_BYTES:] if is_cut else _FIRST_SELECT.sub(b"", piece)
         writes.write(piece)
