@@ -177,12 +177,18 @@ class _ClusterDeleter:
         from valkey_bootstrap.operations.lookup.find import known_cluster
 
         existing = [listed for selection in selections.values() for listed in selection.inventory.clusters]
+        missing = {
+            name: choice.search.location
+            for name, (choice, found) in selections.items()
+            if not (found.clusters or found.errors)
+        }
+        inventories = {
+            location: await list_clusters(location.runtime, state_root=location.state_root)
+            for location in set(missing.values())
+        }
         errors = []
-        for name, (choice, found) in selections.items():
-            if found.clusters or found.errors:
-                continue
-            runtime, state_root = choice.search.location
-            inventory = await list_clusters(runtime, state_root=state_root)
+        for name, location in missing.items():
+            inventory = inventories[location]
             remaining = [listed for listed in inventory.clusters if listed.record.name not in selections]
             existing += remaining
             others = [known_cluster(listed.record) for listed in remaining]
@@ -221,8 +227,10 @@ async def _may_be_node(ref: str, listed: ListedCluster) -> bool:
     record = listed.record
     if known_cluster(record).has_node(ref) or any(ref == str(node.index) for node in record.nodes):
         return True
+    if len(ref) < _MIN_ID_PREFIX:
+        return False
     nodes_conf = await listed.runtime.read(record.name, record.nodes[0].name, NODES_FILE)
-    return len(ref) >= _MIN_ID_PREFIX and f"\n{ref}".encode() in b"\n" + nodes_conf
+    return f"\n{ref}".encode() in b"\n" + nodes_conf
 
 
 async def _select(query: ClusterQuery) -> Selection:
